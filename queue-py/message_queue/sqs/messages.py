@@ -12,11 +12,10 @@ import re
 from base64 import b64decode
 from collections.abc import Iterable, Mapping
 from datetime import datetime
-from decimal import Decimal
 from hashlib import md5, sha256
 from struct import pack
 from time import time
-from typing import Any, Final
+from typing import Final
 
 import msgspec
 from msgspec import UNSET, Struct, UnsetType
@@ -41,6 +40,7 @@ ACCOUNT: Final = "000000000000"
 MAX_MESSAGE_BYTES: Final = 1 << 20
 MAX_DELAY_S: Final = 900
 MAX_ATTRIBUTES: Final = 10
+_NULL: Final = msgspec.Raw(b"null")
 _RESERVED_PREFIX: Final = "AWS."
 _TYPE_PREFIX: Final = "AWS.DataType."
 _DEDUPE_HEADER: Final = "AWS.MessageDeduplicationId"
@@ -326,8 +326,7 @@ class DeliveredMessage(Struct, gc=False):
     id: str
     queue: str
     body: msgspec.Raw
-    headers: dict[str, Any]
-    """The values are untyped, so that a fraction is decoded as a `Decimal` and keeps its digits."""
+    headers: dict[str, msgspec.Raw]
     attempt: int
     receipt: str
     enqueued_at: datetime
@@ -343,7 +342,7 @@ class DeliveredMessages(Struct, gc=False):
     messages: list[DeliveredMessage]
 
 
-decode_deliveries: Final = msgspec.json.Decoder(DeliveredMessages, float_hook=Decimal).decode
+decode_deliveries: Final = msgspec.json.Decoder(DeliveredMessages).decode
 
 
 class ReceivedMessage(Struct, gc=False, omit_defaults=True):
@@ -390,8 +389,7 @@ def to_sqs_message(
     region: str,
 ) -> ReceivedMessage:
     """Convert a delivered message to the SQS format, with `handle` as its receipt handle."""
-    raw = bytes(delivered.body)
-    text = json_codec.decode(raw) if raw.startswith(b'"') else raw.decode()
+    text = _to_text(delivered.body)
     body = text.encode()
     message = ReceivedMessage(
         # A dead letter keeps the ID that its sender received.
@@ -414,6 +412,13 @@ def to_sqs_message(
     return message
 
 
+def _to_text(value: msgspec.Raw) -> str:
+    """Return a JSON string's content, or any other value's text as its producer wrote it."""
+    raw = bytes(value)
+    text: str = json_codec.decode(raw) if raw.startswith(b'"') else raw.decode()
+    return text
+
+
 def _attribute_json(value: AttributeValue) -> dict[str, str]:
     if value.BinaryValue is not None:
         return {"BinaryValue": value.BinaryValue, "DataType": value.DataType}
@@ -421,19 +426,17 @@ def _attribute_json(value: AttributeValue) -> dict[str, str]:
 
 
 def _message_attributes(
-    headers: Mapping[str, HeaderValue], selection: AttributeSelection
+    headers: Mapping[str, msgspec.Raw], selection: AttributeSelection
 ) -> AttributeValues:
     """Convert the requested headers into SQS message attributes."""
     result: AttributeValues = {}
-    for name, value in headers.items():
-        if value is None or name.startswith(_RESERVED_PREFIX) or not selection.includes(name):
+    for name, raw in headers.items():
+        if raw == _NULL or name.startswith(_RESERVED_PREFIX) or not selection.includes(name):
             continue
-        kind = headers.get(_TYPE_PREFIX + name)
-        if isinstance(value, bool):
-            value = "true" if value else "false"
-        elif not isinstance(value, str):
-            kind, value = kind or "Number", str(value)
-        kind = str(kind or "String")
+        value, declared_kind = _to_text(raw), headers.get(_TYPE_PREFIX + name, _NULL)
+        kind = "Number" if _NUMBER.fullmatch(bytes(raw).decode()) else "String"
+        if declared_kind != _NULL:
+            kind = _to_text(declared_kind) or kind
         if not kind.startswith("Binary"):
             result[name] = AttributeValue(kind, StringValue=value)
         elif _is_base64(value):
@@ -463,15 +466,15 @@ def _system_attributes(
         ),
     }
     if delivered.group_id or GROUP_HEADER in headers:
-        result["MessageGroupId"] = delivered.group_id or str(headers[GROUP_HEADER])
+        result["MessageGroupId"] = delivered.group_id or _to_text(headers[GROUP_HEADER])
     if options.is_fifo:
         result["SequenceNumber"] = sequence_number(delivered.id)
         if _DEDUPE_HEADER in headers:
-            result["MessageDeduplicationId"] = str(headers[_DEDUPE_HEADER])
+            result["MessageDeduplicationId"] = _to_text(headers[_DEDUPE_HEADER])
         elif options.dedupe_by_content:
             result["MessageDeduplicationId"] = sha256(body).hexdigest()
     if _TRACE_HEADER in headers:
-        result["AWSTraceHeader"] = str(headers[_TRACE_HEADER])
+        result["AWSTraceHeader"] = _to_text(headers[_TRACE_HEADER])
     if delivered.source:
         result["DeadLetterQueueSourceArn"] = arn(delivered.source, region)
     return (

@@ -135,6 +135,10 @@ class QueryRequest(SqsRequest):
         """Return the code by which SDKs recognize an error."""
         return error.code
 
+    def can_represent(self, result: object) -> bool:
+        """Return whether `result` is free of the characters that XML forbids."""
+        return not _has_invalid_chars(msgspec.to_builtins(result))
+
     def respond(self, result: object) -> None:
         """Send a successful response."""
         action = self._action
@@ -165,6 +169,12 @@ class QueryRequest(SqsRequest):
     def _send_xml(self, text: str, status: int) -> None:
         headers = (("x-amzn-RequestId", self.http_request.request_id),)
         self.http_request.respond(f'<?xml version="1.0"?>{text}'.encode(), status, headers, _XML)
+
+
+def _has_invalid_chars(value: object) -> bool:
+    if isinstance(value, dict):
+        return any(map(_has_invalid_chars, [*value, *value.values()]))
+    return _INVALID_XML_CHARS.search(str(value)) is not None
 
 
 def _render_elements(fields: Mapping[str, Any], success_element: str) -> Iterator[str]:

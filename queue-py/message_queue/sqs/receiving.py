@@ -43,6 +43,7 @@ from message_queue.sqs.messages import (
     AttributeSelection,
     DeliveredMessage,
     QueueOptions,
+    ReceivedMessage,
     decode_deliveries,
     to_sqs_message,
 )
@@ -292,13 +293,23 @@ def _receive_result(
         (*params.AttributeNames, *params.MessageSystemAttributeNames), params.MessageAttributeNames
     )
     region = request.region if selection.system else ""
-    messages = decode_deliveries(response.body).messages
-    return {
-        "Messages": [
-            to_sqs_message(message, encode_handle(message), options, selection, region)
-            for message in messages
-        ]
-    }
+    deliveries = decode_deliveries(response.body).messages
+    messages: list[ReceivedMessage] = []
+    blocked_groups: set[str] = set()
+    for delivery in deliveries:
+        message = to_sqs_message(delivery, encode_handle(delivery), options, selection, region)
+        # An omitted message stays leased, so its attempt fails without failing the other messages.
+        if not request.can_represent(message):
+            blocked_groups.add(delivery.group_id)
+        elif not (delivery.group_id and delivery.group_id in blocked_groups):
+            messages.append(message)
+    if not messages:
+        raise SqsError(
+            "InvalidMessageContents",
+            f"The message {deliveries[0].id} contains a character that XML cannot represent. "
+            "Receive it with an SDK that uses the JSON protocol, or with the native API.",
+        )
+    return {"Messages": messages}
 
 
 def _build_ack(queue: str, handles: Sequence[ReceiptHandle]) -> Settle:

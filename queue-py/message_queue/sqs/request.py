@@ -61,6 +61,10 @@ class SqsRequest:
             msgspec.json.encode(body), error.status, headers, JSON_CONTENT_TYPE
         )
 
+    def can_represent(self, result: object) -> bool:
+        """Return whether a response can contain `result` without changing any of its text."""
+        return True
+
     def complete(self, make_result: Callable[[Response], object], response: Response) -> None:
         """Respond with `make_result(response)`, or with the error in a leader's response.
 

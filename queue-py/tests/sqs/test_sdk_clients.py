@@ -13,6 +13,7 @@ import sys
 from collections.abc import Iterator
 from pathlib import Path
 from typing import Any
+from urllib.error import HTTPError
 from urllib.request import urlopen
 from xml.etree import ElementTree
 
@@ -356,15 +357,52 @@ def test_create_queue_adds_no_retention_to_existing_native_queue(
     assert (settings["visibility_ms"], settings["retention_ms"]) == (5000, None)
 
 
-def test_query_protocol_returns_valid_xml_for_any_native_message(cluster: Cluster) -> None:
+def test_delay_that_outlasts_the_retention_is_rejected(sqs: Any) -> None:
+    attributes = {"MessageRetentionPeriod": "60", "DelaySeconds": "90"}
+    sqs.create_queue(QueueName="brief", Attributes=attributes)
+    valid = {"Id": "valid", "MessageBody": "a", "DelaySeconds": 0}
+    for delay_s, options in [(90, {}), (60, {"DelaySeconds": 60})]:
+        pattern = f"InvalidParameterValue.* {delay_s}000 ms.* 60000 ms"
+        with pytest.raises(ClientError, match=pattern):
+            sqs.send_message(QueueUrl="brief", MessageBody="a", **options)
+        entries = [valid, {"Id": "late", "MessageBody": "a", **options}]
+        with pytest.raises(ClientError, match=pattern):
+            sqs.send_message_batch(QueueUrl="brief", Entries=entries)
+    assert "Messages" not in sqs.receive_message(QueueUrl="brief")
+
+
+def test_native_message_keeps_its_digits(cluster: Cluster, sqs: Any) -> None:
+    body, numbers = "[19.90,\n 1e400]", {"a": "19.90", "b": "0.0000001", "c": "1e-" + "9" * 30}
+    headers = ",".join(f'"{name}":{text}' for name, text in numbers.items())
+    request = f'{{"queue":"digits","body":{body},"headers":{{{headers}}}}}'.encode()
+    urlopen(f"{cluster.urls[0]}/produce", request, timeout=20).close()  # noqa: S310
+    [message] = sqs.receive_message(QueueUrl="digits", MessageAttributeNames=["All"])["Messages"]
+    assert message["Body"] == body
+    assert message["MessageAttributes"] == {
+        name: {"DataType": "Number", "StringValue": text} for name, text in numbers.items()
+    }
+
+
+def test_query_protocol_delivers_no_message_that_xml_would_change(cluster: Cluster) -> None:
     url = cluster.urls[2]
     headers = {"a": "no base64!", "AWS.DataType.a": "Binary"}
-    native_request(f"{url}/produce", {"queue": "xml", "body": "<&\r\x00", "headers": headers})
-    form = b"Action=ReceiveMessage&MessageAttributeName.1=All"
+    messages = [
+        {"body": "\x1b[31m", "group_id": "g"},
+        {"body": "must not overtake", "group_id": "g"},
+        {"body": "header", "headers": {"a": "\x00"}},
+        {"body": "<&\r", "headers": headers},
+    ]
+    native_request(f"{url}/produce", {"queue": "xml", "messages": messages})
+    form = b"Action=ReceiveMessage&MessageAttributeName.1=All&MaxNumberOfMessages=10"
     with urlopen(f"{url}/000000000000/xml", form, timeout=20) as response:  # noqa: S310
         document = ElementTree.parse(response)  # noqa: S314
-    assert document.findtext(".//{*}Body") == "<&\r\ufffd"
+    assert [body.text for body in document.iterfind(".//{*}Body")] == ["<&\r"]
     assert document.findtext(".//{*}StringValue") == "no base64!"
+    native_request(f"{url}/produce", {"queue": "xml", "body": "\x00"})
+    with pytest.raises(HTTPError) as raised:
+        urlopen(f"{url}/000000000000/xml", form, timeout=20)  # noqa: S310
+    with raised.value as error:
+        assert b"JSON protocol" in error.read()
 
 
 @pytest.mark.skipif(sys.platform == "win32", reason="Celery does not support Windows")
