@@ -324,7 +324,7 @@ async def test_queue_reports_counts_placement_and_settings(
     assert (reply.status, reply.json["settings"]) == (200, settings)
     await put(client, "/queues/stats", {"max_deliveries": None})
     for n in range(3):
-        await produce(client, "stats", "x" * 100, delay_ms=60_000 if n == 2 else 0)
+        await produce(client, "stats", "x" * 100, delay_ms=50_000 if n == 2 else 0)
     await consume_one(client, "stats")
     stats = (await get(client, "/queues/stats")).json
     assert (stats["ready"], stats["in_flight"], stats["delayed"], stats["dead"]) == (1, 1, 1, 0)

@@ -15,6 +15,7 @@ from contextlib import aclosing, suppress
 from decimal import Decimal
 from pathlib import Path
 
+import msgspec
 import pytest
 from aiohttp import web
 
@@ -446,7 +447,7 @@ def test_number_beyond_float_range_survives_redrive_and_consume(tmp_path: Path) 
     async def scenario(world: World) -> None:
         async def work() -> None:
             async with world.client() as client:
-                await client.produce("jobs", [Decimal("1e400")])
+                await client.produce("jobs", msgspec.Raw("[1e400]"))
                 await asyncio.wait_for(world.request("POST", "/queues/jobs/redrive"), 5)
                 async with (
                     aclosing(client.consume("jobs")) as messages,

@@ -495,7 +495,7 @@ def test_purge_rejected_midway_has_unknown_outcome(kind: str, committed_slices: 
 def test_new_retention_expires_in_slices_without_delivering(kind: str) -> None:
     harness = filled_harness(kind)
     queues = harness.machine.queues
-    harness.now += 100
+    harness.now += MESSAGE_KINDS[kind](0).get("delay_ms", 0) + 100  # Only due messages expire.
     harness.machine.configure(77, Configure("q", b'{"retention_ms":50}'))
     late_token = harness.produce("q", message("new"))
     harness.store()
