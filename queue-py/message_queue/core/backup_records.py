@@ -9,8 +9,7 @@ from typing import Annotated
 
 from msgspec import Meta, Struct
 
-from message_queue.core.delivery.lifetimes import expiry_ms
-from message_queue.core.delivery.message import Settings
+from message_queue.core.delivery.message import Settings, expiry_ms
 from message_queue.core.operations import (
     MAX_DELAY_MS,
     MAX_LIFETIME_MS,

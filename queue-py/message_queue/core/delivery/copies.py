@@ -22,8 +22,7 @@ import msgspec
 from msgspec import Struct
 from msgspec.structs import replace
 
-from message_queue.core.delivery.lifetimes import expiry_ms
-from message_queue.core.delivery.message import Settings, is_fifo
+from message_queue.core.delivery.message import Settings, expiry_ms, is_fifo
 from message_queue.core.operations import NewMessage, Subscription
 
 SEPARATOR: Final = "\0"

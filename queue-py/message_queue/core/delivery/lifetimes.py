@@ -8,8 +8,8 @@ leader knows the retention, and whether a request repeats one that it has alread
 
 Other conflicts arise when no request is left to reject. A topic's copy meets the settings of its
 queue after the publish, a retention can be shortened later, and release 0.8.0 has accepted any
-delay. Such a lifetime counts from the time at which the message is due (see `expiry_ms`). A dead
-letter would be no substitute, because a queue need not have a dead-letter queue.
+delay. Such a lifetime counts from the time at which the message is due (`message.expiry_ms`). A
+dead letter would be no substitute, because a queue need not have a dead-letter queue.
 
 Only the leader evaluates the rule. Its followers store the resulting removals.
 """
@@ -19,15 +19,6 @@ from collections.abc import Iterable
 from message_queue.core.delivery.dedupe import DedupeWindow, dedupe_key
 from message_queue.core.delivery.results import DelayTooLong, Lifetime
 from message_queue.core.operations import NewMessage
-
-
-def expiry_ms(start_ms: int, end_ms: int, due_ms: int) -> int:
-    """Return when a lifetime from `start_ms` to `end_ms` expires a message.
-
-    If the message is not due before `end_ms`, the lifetime starts at `due_ms` instead. An `end_ms`
-    of 0 stands for no limit, and so does a result of 0.
-    """
-    return due_ms + end_ms - start_ms if 0 < end_ms <= due_ms else end_ms
 
 
 def check_delays(

@@ -178,6 +178,15 @@ def dead_letter_queue(queue: str) -> str:
     return prefix + suffix
 
 
+def expiry_ms(start_ms: int, end_ms: int, due_ms: int) -> int:
+    """Return when a lifetime from `start_ms` to `end_ms` expires a message.
+
+    If the message is not due before `end_ms`, the lifetime starts at `due_ms` instead (see
+    `lifetimes`). An `end_ms` of 0 stands for no limit, and so does a result of 0.
+    """
+    return due_ms + end_ms - start_ms if 0 < end_ms <= due_ms else end_ms
+
+
 @final
 class MessageEntry(msgspec.Struct, eq=False, gc=False):
     """The mutable delivery state of one held message, owned by one `PartitionQueues`.

@@ -10,7 +10,6 @@ from message_queue.core.delivery.backlog import (
     Backlog,
     ReadyList,
 )
-from message_queue.core.delivery.lifetimes import expiry_ms
 from message_queue.core.delivery.message import (
     BEHIND,
     DEAD_SUFFIX,
@@ -21,6 +20,7 @@ from message_queue.core.delivery.message import (
     MessageEntry,
     State,
     default_settings,
+    expiry_ms,
 )
 from message_queue.core.operations import Ticket
 

@@ -14,8 +14,13 @@ import msgspec
 from message_queue.api.responses import definite_failure
 from message_queue.core.backup_records import MessageRecord, QueueRecord, TopicRecord
 from message_queue.core.delivery.copies import logged_message_decoder
-from message_queue.core.delivery.lifetimes import expiry_ms
-from message_queue.core.delivery.message import TOPIC_LOG_PREFIX, MessageMeta, State, decode_meta
+from message_queue.core.delivery.message import (
+    TOPIC_LOG_PREFIX,
+    MessageMeta,
+    State,
+    decode_meta,
+    expiry_ms,
+)
 from message_queue.core.ids import lsn_from_wire, lsn_to_wire, pack_lsn, unpack_lsn
 from message_queue.core.operations import (
     MAX_BATCH,
