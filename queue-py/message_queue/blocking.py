@@ -316,8 +316,8 @@ class Message(Wrapped[client.Message]):
         return self._inner.nack_reason
 
     @property
-    def dead_letter(self) -> dict[str, str | None] | None:
-        """The `source_id`, `source` and `reason` of a dead letter, or None for other messages."""
+    def dead_letter(self) -> dict[str, str | None]:
+        """The `source_id`, `source` and `reason` of a dead letter, each None for other messages."""
         return self._inner.dead_letter
 
 

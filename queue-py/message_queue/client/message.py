@@ -221,11 +221,9 @@ class Message(AsyncOnly):
         return self._delivery.fields.nack_reason
 
     @property
-    def dead_letter(self) -> dict[str, str | None] | None:
-        """The `source_id`, `source` and `reason` of a dead letter, or None for other messages."""
+    def dead_letter(self) -> dict[str, str | None]:
+        """The `source_id`, `source` and `reason` of a dead letter, each None for other messages."""
         fields = self._delivery.fields
-        if fields.source is None:
-            return None
         return {"source_id": fields.source_id, "source": fields.source, "reason": fields.reason}
 
     async def ack(self) -> None:

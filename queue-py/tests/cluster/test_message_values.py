@@ -85,7 +85,7 @@ async def test_edit_of_a_message_lasts_for_one_delivery(client: Any, name: str) 
         message.body["tries"] += 1
         message.headers["tries"] += 1
         assert message.body == message.headers == {"tries": 1}
-        assert (message.text, message.dead_letter) == ('{"tries": 0}', None)
+        assert message.text == '{"tries": 0}'
         await call(getattr(message, settle))
 
 
