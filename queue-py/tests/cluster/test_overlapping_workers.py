@@ -50,9 +50,9 @@ async def cluster(request, tmp_path_factory):
         yield cluster
 
 
-async def run_worker(cluster, client, queue, jobs, ending, during_pause):
+async def run_worker(cluster, client, queue, jobs, ending, during_pause, urls=None):
     """Run a worker to its end, and return the messages whose jobs it has finished."""
-    arguments = [client, ",".join(cluster.urls), queue, str(jobs), ending]
+    arguments = [client, ",".join(urls or cluster.urls), queue, str(jobs), ending]
     process = await asyncio.create_subprocess_exec(
         *(sys.executable, Path(overlapping_worker.__file__), *arguments),
         env={**os.environ, "PYTHONPATH": os.pathsep.join(sys.path)},
@@ -115,9 +115,11 @@ async def test_crash_repeats_at_most_prefetch_jobs_and_loses_none(cluster, clien
         owner = await owner_of(cluster, queue)
         lease = {"visibility_ms": overlapping_worker.OPTIONS["visibility"] * 1000}
         consume = history.invoke(f"worker {number}", "consume", queue, lease)
-        # The final jobs' acks go to a dead node, so the crash loses them.
+        # The final jobs' acks go to a dead node, so the crash loses them. Any other node would
+        # forward them to the next owner, so the worker connects only to this one.
         kill_owner = partial(asyncio.to_thread, cluster.kill, owner)
-        runs.append(await run_worker(cluster, client, queue, 100, "crash", kill_owner))
+        urls = [cluster.urls[owner]]
+        runs.append(await run_worker(cluster, client, queue, 100, "crash", kill_owner, urls))
         history.ok(consume, runs[-1])
         for message in runs[-1]:
             history.invoke(f"worker {number}", "ack", queue, message["id"])
