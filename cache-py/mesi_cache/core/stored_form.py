@@ -53,7 +53,8 @@ def is_safe_path(key: str) -> bool:
 
     The shortened form of a safe key is safe.
     """
-    return _UNSAFE_SEGMENT.search(key) is None
+    has_segments = "/" in key or "\\" in key  # Searching a whole key takes much longer.
+    return (_UNSAFE_SEGMENT.search(key) if has_segments else _UNSAFE_SEGMENT.match(key)) is None
 
 
 def wrap_bytes(content: bytes | bytearray | memoryview) -> bytes:
