@@ -103,7 +103,10 @@ class CallKeys:
 
     @cached_property
     def _expectations(self) -> dict[str, ExpectedTypes]:
-        """By parameter. Resolved at the first call, because annotations may name later classes."""
+        """The expected types of each parameter.
+
+        They are resolved at the first call, because annotations may name classes defined later.
+        """
         hints = resolve_annotations(inspect.unwrap(self._function))
         names = self._signature.parameters
         expectations = {name: expected_types(hints.get(name, Any)) for name in names}
