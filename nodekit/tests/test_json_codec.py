@@ -46,7 +46,8 @@ def test_supported_value_is_encoded_exactly(value, text):
             TypeError,
             "value: JSON cannot represent OrderedDict: convert it with dict",
         ),
-        ([Color.RED], TypeError, "value[0]: JSON cannot represent Color: convert it with str()"),
+        ([Color.RED], TypeError, "value[0]: JSON cannot represent Color: use its .value"),
+        ([Id("a")], TypeError, "value[0]: JSON cannot represent Id: convert it with str()"),
         # This one equals the float that it would become.
         ([Decimal("1.5")], TypeError, "value[0]: JSON cannot represent Decimal: convert it with"),
         ([Decimal("1E+400")], TypeError, "value[0]: JSON cannot represent Decimal"),
