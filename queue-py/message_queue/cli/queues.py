@@ -26,6 +26,7 @@ from message_queue.vendor.nodekit.cli.commands import combine_options
 from message_queue.vendor.nodekit.client import admin_client
 from message_queue.vendor.nodekit.client.arguments import to_milliseconds
 from message_queue.vendor.nodekit.client.credentials import Token
+from message_queue.vendor.nodekit.formats.json_codec import unquote_json
 
 REDRIVE_STALL_S = 5.0
 PURGE_WAIT_S = 60.0
@@ -232,8 +233,7 @@ def peek(
 
 def _preview(name: str, value: msgspec.Raw) -> str:
     """Return a message's field as the text of a table cell."""
-    text = to_json_line(value)
-    text = msgspec.json.decode(value, type=str) if text.startswith('"') else text
+    text = unquote_json(to_json_line(value).encode())
     is_too_long = name == "body" and len(text) > MAX_PREVIEW_CHARS
     return text[:MAX_PREVIEW_CHARS] + "..." if is_too_long else text
 

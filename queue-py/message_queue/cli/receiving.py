@@ -27,6 +27,7 @@ from message_queue.vendor.nodekit.client import admin_client
 from message_queue.vendor.nodekit.client.credentials import Token
 from message_queue.vendor.nodekit.client.errors import NodeError
 from message_queue.vendor.nodekit.client.settings import SharedUrls
+from message_queue.vendor.nodekit.formats.json_codec import unquote_json
 
 MAX_PREFETCH = 100
 # Windows and Linux limit each environment variable, and macOS limits their total size.
@@ -171,7 +172,7 @@ def _print_message(message: Message, as_json: bool) -> None:
         }
         terminal.print_value(to_json_line(row))
     else:
-        terminal.print_value(_body_text(message))
+        terminal.print_value(unquote_json(delivery_of(message).fields.body))
     sys.stdout.flush()  # Flush before the ack removes the message.
 
 
@@ -184,12 +185,6 @@ def _headers_variable(message: Message) -> str:
     warning = f"{message.id}: MESSAGE_HEADERS is empty, because {size} bytes do not fit a variable"
     terminal.echo(warning, error=True)
     return ""
-
-
-def _body_text(message: Message) -> str:
-    """Return a string body without quotes, or any other body as its original JSON text."""
-    text = message.text
-    return str(message.body) if text.startswith('"') else text
 
 
 @main.command(cls=commands.WrapperCommand, short_help="Run a command for each message of a queue.")
@@ -366,7 +361,7 @@ class _Worker:
         async with message:
             try:
                 async with _guard_lease(delivery) as lease:
-                    stdin = _body_text(message).encode()
+                    stdin = unquote_json(delivery_of(message).fields.body).encode()
                     exit_code = await self._runner.run(
                         self._argv, environment, stdin, lease=lease, check_start=True
                     )

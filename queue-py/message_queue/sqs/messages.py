@@ -34,7 +34,7 @@ from message_queue.sqs.errors import (
     missing_parameter,
 )
 from message_queue.sqs.schemas import AttributeValue, AttributeValues, SendMessage
-from message_queue.vendor.nodekit.formats import json_codec
+from message_queue.vendor.nodekit.formats.json_codec import unquote_json
 
 ACCOUNT: Final = "000000000000"
 MAX_MESSAGE_BYTES: Final = 1 << 20
@@ -389,7 +389,7 @@ def to_sqs_message(
     region: str,
 ) -> ReceivedMessage:
     """Convert a delivered message to the SQS format, with `handle` as its receipt handle."""
-    text = _to_text(delivered.body)
+    text = unquote_json(delivered.body)
     body = text.encode()
     message = ReceivedMessage(
         # A dead letter keeps the ID that its sender received.
@@ -412,13 +412,6 @@ def to_sqs_message(
     return message
 
 
-def _to_text(value: msgspec.Raw) -> str:
-    """Return a JSON string's content, or any other value's text as its producer wrote it."""
-    raw = bytes(value)
-    text: str = json_codec.decode(raw) if raw.startswith(b'"') else raw.decode()
-    return text
-
-
 def _attribute_json(value: AttributeValue) -> dict[str, str]:
     if value.BinaryValue is not None:
         return {"BinaryValue": value.BinaryValue, "DataType": value.DataType}
@@ -433,10 +426,10 @@ def _message_attributes(
     for name, raw in headers.items():
         if raw == _NULL or name.startswith(_RESERVED_PREFIX) or not selection.includes(name):
             continue
-        value, declared_kind = _to_text(raw), headers.get(_TYPE_PREFIX + name, _NULL)
+        value, declared_kind = unquote_json(raw), headers.get(_TYPE_PREFIX + name, _NULL)
         kind = "Number" if _NUMBER.fullmatch(bytes(raw).decode()) else "String"
         if declared_kind != _NULL:
-            kind = _to_text(declared_kind) or kind
+            kind = unquote_json(declared_kind) or kind
         if not kind.startswith("Binary"):
             result[name] = AttributeValue(kind, StringValue=value)
         elif _is_base64(value):
@@ -466,15 +459,15 @@ def _system_attributes(
         ),
     }
     if delivered.group_id or GROUP_HEADER in headers:
-        result["MessageGroupId"] = delivered.group_id or _to_text(headers[GROUP_HEADER])
+        result["MessageGroupId"] = delivered.group_id or unquote_json(headers[GROUP_HEADER])
     if options.is_fifo:
         result["SequenceNumber"] = sequence_number(delivered.id)
         if _DEDUPE_HEADER in headers:
-            result["MessageDeduplicationId"] = _to_text(headers[_DEDUPE_HEADER])
+            result["MessageDeduplicationId"] = unquote_json(headers[_DEDUPE_HEADER])
         elif options.dedupe_by_content:
             result["MessageDeduplicationId"] = sha256(body).hexdigest()
     if _TRACE_HEADER in headers:
-        result["AWSTraceHeader"] = _to_text(headers[_TRACE_HEADER])
+        result["AWSTraceHeader"] = unquote_json(headers[_TRACE_HEADER])
     if delivered.source:
         result["DeadLetterQueueSourceArn"] = arn(delivered.source, region)
     return (

@@ -10,10 +10,10 @@ import sys
 from collections.abc import Iterable, Mapping, Sequence
 
 from secure_store.cli.client.folders import Secret
-from secure_store.cli.client.values import format_value
 from secure_store.cli.program import warn
 from secure_store.client.binary import decode_binary
 from secure_store.vendor.nodekit.config.errors import ConfigError
+from secure_store.vendor.nodekit.formats.json_codec import unquote_json
 
 NAMES_IGNORE_CASE = sys.platform == "win32"
 _VALID_NAME = re.compile(r"[A-Za-z_][A-Za-z0-9_]*")
@@ -120,7 +120,7 @@ def _describe_problem(name: str, owners: Sequence[Secret], inherited: Mapping[st
 
 def _to_value(secret: Secret) -> str:
     """Return a secret as text, or raise `ConfigError` if no variable can hold it."""
-    text = format_value(secret.value)
+    text = unquote_json(secret.value)
     if "\0" in text or decode_binary(secret.value) is not None:
         raise ConfigError(
             f"{secret.key} is binary, which a variable cannot hold: fetch it with `get --out FILE`"

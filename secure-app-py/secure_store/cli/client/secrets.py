@@ -23,6 +23,7 @@ from secure_store.client import SecureClient, Written
 from secure_store.client.binary import decode_binary, encode_binary
 from secure_store.vendor.nodekit.cli import commands, terminal
 from secure_store.vendor.nodekit.config.errors import ConfigError
+from secure_store.vendor.nodekit.formats.json_codec import unquote_json
 
 _ASSIGNMENT = re.compile(r"[A-Za-z_][\w.-]*=.")
 # Matches a key up to its first empty or `.` segment.
@@ -76,10 +77,10 @@ def get(
 def _output_value(key: str, value: msgspec.Raw, out: str | None) -> None:
     data = decode_binary(value)
     if out is not None:
-        content = values.format_value(value).encode() if data is None else data
+        content = unquote_json(value).encode() if data is None else data
         values.write_secret_file(out, content)
     elif data is None:
-        text = values.format_value(value)
+        text = unquote_json(value)
         # `set` keeps the final line break of several lines, so a second one must not be added.
         terminal.print_value(text.removesuffix("\n") if "\n" in text[:-1] else text)
     elif sys.stdout.isatty():

@@ -17,6 +17,7 @@ from secure_store.client.binary import decode_binary
 from secure_store.core.access.policy import PolicyError, check_key, has_irregular_segment
 from secure_store.vendor.nodekit.cli import terminal
 from secure_store.vendor.nodekit.config.errors import ConfigError
+from secure_store.vendor.nodekit.formats.json_codec import unquote_json
 
 MAX_TXN_OPS = 1024  # A node rejects a transaction with more operations.
 _OP_INDEX = re.compile(r"ops\[(\d+)\]")
@@ -185,6 +186,6 @@ def _format_dotenv_line(secret: Secret) -> str:
     if decode_binary(secret.value) is not None:
         raise ConfigError(f"{secret.key} is binary: use --format json")
     try:
-        return secret_files.format_dotenv_line(secret.name, values.format_value(secret.value))
+        return secret_files.format_dotenv_line(secret.name, unquote_json(secret.value))
     except FileError as e:
         raise ConfigError(f"{secret.key}: {e}: use --format json") from None

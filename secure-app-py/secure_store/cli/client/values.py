@@ -16,12 +16,6 @@ _BINARY_HINT = "add --binary to store it unchanged, as base64"
 _WIDE_MARKS = (codecs.BOM_UTF16_LE, codecs.BOM_UTF16_BE, codecs.BOM_UTF32_BE)
 
 
-def format_value(value: msgspec.Raw) -> str:
-    """Return a JSON string without its quotes, and any other value as JSON text."""
-    text = bytes(value)
-    return msgspec.json.decode(text, type=str) if text.startswith(b'"') else text.decode()
-
-
 def fields_of(value: msgspec.Raw) -> dict[str, msgspec.Raw]:
     """Return a secret's fields. As in the Vault API, a non-object has the single field `value`."""
     return decode_raw_fields(value) if bytes(value).startswith(b"{") else {"value": value}
