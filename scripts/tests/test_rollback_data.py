@@ -61,14 +61,17 @@ async def test_static_token_keeps_its_descendants_until_it_is_replaced(
     old, new = main_file_of("secure", version), main_file_of("secure")
     async with service_cluster("secure", old, tmp_path, flags=lambda _: [state.FLAG]) as cluster:
         await state.write(cluster)
-        for main_file in (new, old, new):
+        # Each upgrade writes one record for an AppRole, and one for the tokens, in the background.
+        for main_file, record_count in ((new, 2), (old, 2), (new, 4)):
             await cluster.terminate_all()
             install(cluster, main_file)
             await cluster.start_all()
             await state.write(cluster)
             await state.check(cluster)
-        # Each of the two upgrades has one record for an AppRole, and one for the tokens.
-        await until(lambda: count_upgrades(cluster) >= 4, "the upgrade of the credentials")
+            await until(
+                lambda count=record_count: count_upgrades(cluster) >= count,
+                "the upgrade of the credentials",
+            )
         await cluster.terminate_all()
         state.set_secret("second")
         await cluster.start_all()

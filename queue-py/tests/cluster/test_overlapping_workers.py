@@ -82,8 +82,12 @@ async def restart(cluster, index):
 
 
 async def count_messages(cluster, queue, via=0):
+    async def read_counts():
+        reply = await get(http, f"/queues/{queue}")
+        return reply.status != 503 and reply.json  # The node may not know the new owner yet.
+
     async with cluster.client(via) as http:
-        counts = (await get(http, f"/queues/{queue}")).json
+        counts = await until(read_counts, "the node reaches the queue's owner")
     return counts["ready"] + counts["in_flight"]
 
 
