@@ -2,6 +2,7 @@
 
 from testkit.cluster.cluster import Cluster, NodeView
 from testkit.cluster.files import CAN_LIMIT_FILE_SIZE, cut_tail, flip_bit, limit_file_size
+from testkit.cluster.holding_relay import HoldingRelay
 from testkit.cluster.http import HttpClient, NoReply, Outcome, Reply, unverified_tls_context
 from testkit.cluster.namespace_network import CLIENTS
 from testkit.cluster.namespaces import namespaces_unavailable
@@ -14,6 +15,7 @@ __all__ = [
     "CAN_LIMIT_FILE_SIZE",
     "CLIENTS",
     "Cluster",
+    "HoldingRelay",
     "HttpClient",
     "LinkProxy",
     "NoReply",
