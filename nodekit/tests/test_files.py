@@ -132,6 +132,18 @@ def test_write_durably_replaces_file(tmp_path: Path) -> None:
     assert [entry.name for entry in tmp_path.iterdir()] == ["identity.json"]
 
 
+def test_writes_leave_other_files_alone(tmp_path: Path) -> None:
+    names = ["key.new", ".key.new", f".key.{os.getpid()}.new", ".key.backup.new"]
+    for name in names:
+        (tmp_path / name).write_bytes(b"the user's")
+    files.write_private(tmp_path / "key", b"one")
+    files.write_durably(tmp_path / "key", b"two")
+    files.temporary_path(tmp_path / "key").write_bytes(b"left by a crash")
+    files.remove_temporary_files(tmp_path)
+    contents = {path.name: path.read_bytes() for path in tmp_path.iterdir()}
+    assert contents == {"key": b"two", **dict.fromkeys(names, b"the user's")}
+
+
 def test_private_file_is_owner_only_and_never_overwritten(tmp_path: Path) -> None:
     directory = tmp_path / "a" / "keys"
     files.create_private_directory(directory)

@@ -10,7 +10,7 @@ from pathlib import Path
 
 import msgspec
 
-from mesi_cache.storage.directory.ownership import create_directory, remove_unfinished_files
+from mesi_cache.storage.directory.ownership import create_directory
 from mesi_cache.storage.integrity.damage import set_aside
 from mesi_cache.vendor.nodekit.config.errors import DirectoryError
 from mesi_cache.vendor.nodekit.config.settings import ConfigError
@@ -100,7 +100,6 @@ class LockedDirectory:
 
     def claim(self) -> None:
         """Begin to use the directory, which has been unchanged so far."""
-        remove_unfinished_files(self._directory.path)
         if not (self._directory.path / "identity.json").exists():
             self._directory.claim(self._identity)
         self._directory.add_identity_checksum()

@@ -69,16 +69,5 @@ def has_node_files(directory: Path) -> bool:
     return any(_is_node_file(path.name) for path in directory.glob("*"))
 
 
-def remove_unfinished_files(directory: Path) -> None:
-    """Delete the temporary files of interrupted writes. The caller must have locked `directory`.
-
-    If root is killed before it has transferred such a file, the directory's owner cannot open the
-    file, and every later write through it would fail.
-    """
-    for path in directory.glob("*.new"):
-        if _is_node_file(path.name):
-            path.unlink(missing_ok=True)
-
-
 def _is_node_file(name: str) -> bool:
     return any(fnmatchcase(name, pattern) for pattern in _NODE_FILES)
