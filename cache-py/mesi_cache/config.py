@@ -56,7 +56,7 @@ def _parse_dial(text: str) -> tuple[str, str]:
 def _parse_store(text: str) -> str:
     """Validate `--store` as far as possible without connecting to it."""
     text = strip_markdown_links(text)
-    if text in ("", "memory"):
+    if text == "memory":
         return text
     if text.startswith(_ORIGIN_SCHEMES):
         check_store_url(text)

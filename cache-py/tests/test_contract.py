@@ -13,10 +13,11 @@ pytestmark = [pytest.mark.cluster, pytest.mark.full]
 
 
 def flags(view: NodeView) -> list[str]:
+    peers = [f"http://{view.real(peer)}" for peer in view.others()] or [view.real(view.index)]
     return [
         f"--id=node{view.index}",
         f"--addr={view.bind()}",
-        f"--peers={','.join(f'http://{view.real(peer)}' for peer in view.others())}",
+        f"--peers={','.join(peers)}",
         f"--data_dir={view.data_dir}",
         "--capacity=10",
     ]
@@ -30,6 +31,8 @@ SERVICE = contract.Service(
     required_fields=("key", "value"),
     string_fields=("key",),
     get="/read?key=contract",
+    data="/directory?key=contract",
+    raw_body_paths=("/bytes",),
     skip=("/admin/join", "/admin/leave"),
     link_path=None,  # nodekit's tests cover the peer endpoint.
 )

@@ -35,6 +35,7 @@ SERVICE = contract.Service(
     required_fields=("lock_name", "client_id"),
     string_fields=("lock_name", "client_id"),
     get="/locks/contract",
+    data="/locks/contract",
     skip=("/admin/members", "/admin/transfer"),
     peers_flag="--peers",
     link_path="/raft/link",

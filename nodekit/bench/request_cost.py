@@ -64,7 +64,12 @@ async def serve_nodekit(listener: socket.socket) -> None:
     await server.listen(listener, None)
     server.serve(
         Api(
-            "bench", (Route("GET", "/read", read, ""), Route("POST", "/write", write, "")), counters
+            "bench",
+            (
+                Route("GET", "/read", read, ""),
+                Route("POST", "/write", write, "", body=WriteRequest),
+            ),
+            counters,
         )
     )
 

@@ -34,6 +34,7 @@ from ..formats import encoding
 from ..lifecycle.safe_to_stop import FindQuorums, UnknownMemberError, find_obstacles
 from ..system import process, remedies
 from . import dev_cluster, dev_container, terminal
+from .strict_command import StrictCommand, StrictGroup
 
 EXIT_TEMPFAIL = process.EXIT_TEMPFAIL
 EXIT_UNAVAILABLE = 69  # EX_UNAVAILABLE: no node is available.
@@ -49,7 +50,7 @@ class RawArgumentsCommand(click.Command):
         return []
 
 
-class WrapperCommand(click.Command):
+class WrapperCommand(StrictCommand):
     """A subcommand whose last argument is another command to run, such as `lock-manager run`.
 
     The subcommand's own options may appear anywhere before the wrapped command. The wrapped command
@@ -82,8 +83,10 @@ class WrapperCommand(click.Command):
         return super().parse_args(ctx, args)
 
 
-class Program(click.Group):
+class Program(StrictGroup):
     """The command group of one service."""
+
+    group_class = StrictGroup
 
     def __init__(self, cluster: dev_cluster.ClusterSpec, help: str) -> None:
         super().__init__(
@@ -452,7 +455,8 @@ def _add_status(group: Program, find_quorums: FindQuorums, fetch_nodes: FetchNod
     ) -> None:
         """Show whether each node is ready, and its problems. Exit with 0 if all are ready.
 
-        Only --safe_to_stop sends a token and verifies the nodes' certificates.
+        Nodes of different clusters are an error too. Only --safe_to_stop sends a token and verifies
+        the nodes' certificates.
         """
         if safe_to_stop is None:
             report_status(url, as_json=as_json)
@@ -478,13 +482,14 @@ def report_safe_to_stop(
 
 
 def report_status(urls: Sequence[str], tls: Tls | None = None, *, as_json: bool) -> NoReturn:
-    """Print each node's readiness and warnings. Exit with 0 if all nodes are ready."""
+    """Print each node's readiness and warnings. Exit with 0 if all are ready in one cluster."""
 
     async def query_nodes() -> list[admin_client.Readiness]:
         return await asyncio.gather(*(admin_client.check_readiness(url, tls) for url in urls))
 
     rows = []
-    for url, (reason, warnings) in zip(urls, run_or_exit(query_nodes()), strict=True):
+    clusters: dict[str, list[str]] = {}  # The URLs of each cluster ID.
+    for url, (reason, warnings, cluster_id) in zip(urls, run_or_exit(query_nodes()), strict=True):
         row: dict[str, object] = {"url": url, "ready": reason is None, "reason": reason}
         if not as_json:
             problems = [reason, *(f"warning: {text}" for text in warnings if text != reason)]
@@ -492,5 +497,10 @@ def report_status(urls: Sequence[str], tls: Tls | None = None, *, as_json: bool)
         elif warnings:
             row["warnings"] = list(warnings)
         rows.append(row)
+        if cluster_id:
+            clusters.setdefault(cluster_id, []).append(url)
     terminal.print_table(("url", "ready", "reason"), rows, always_json=as_json)
+    if len(clusters) > 1:
+        listed = "; ".join(f"{name} has {', '.join(nodes)}" for name, nodes in clusters.items())
+        fail(f"the nodes belong to different clusters: {listed}. Check their --peers", 1)
     sys.exit(0 if all(row["ready"] for row in rows) else 1)

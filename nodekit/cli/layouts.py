@@ -75,7 +75,7 @@ def cache_flags(member: Member) -> list[str]:
     return [
         f"--id={member.name}",
         f"--addr={member.address}",
-        f"--peers={','.join(peers)}",
+        f"--peers={','.join(peers) or member.address}",
         f"--data_dir={member.data_dir}",
     ]
 

@@ -11,7 +11,8 @@ parser and a help text:
 
 This field can be set with `--capacity 10`, `--Capacity=10`, `–capacity=10` (with a word processor's
 dash) or the variable `MESI_CACHE_CAPACITY`. A flag takes precedence over a variable. Invalid input
-raises `ConfigError`, and the node exits with code 2 before it has written anything.
+raises `ConfigError`, and the node exits with code 2 before it has written anything. That includes
+an empty value, and an unknown variable with the service's prefix.
 """
 
 import dataclasses
@@ -19,7 +20,7 @@ import difflib
 import re
 import textwrap
 from collections import deque
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Collection, Mapping, Sequence
 from dataclasses import MISSING, dataclass, field
 from pathlib import Path
 from typing import Any, Literal
@@ -29,6 +30,7 @@ from .addresses import Address
 from .cluster_secret import ClusterSecret
 from .errors import ConfigError as ConfigError
 from .nat import NO_NAT, Nat
+from .variables import reject_unknown_variables
 
 type Field = dataclasses.Field[Any]
 type _RawValue = tuple[str, str]  # A flag or an environment variable, and its text.
@@ -110,26 +112,33 @@ def load[C](
     environ: Mapping[str, str],
     prefix: str,
     description: str,
+    *,
+    service_prefix: str = "",
+    other_variables: Collection[str] = (),
 ) -> C:
     """Build a configuration from flags, `<prefix>_<NAME>` variables and defaults.
 
-    A flag takes precedence over a variable, and a variable over the default.
+    A flag takes precedence over a variable, and a variable over the default. A service with several
+    kinds of node passes the `service_prefix` of all its variables, and the `other_variables` that
+    belong to the other kinds.
 
     Raises:
-        ConfigError: A setting is unknown, missing or invalid.
+        ConfigError: A flag or a variable is unknown, empty or invalid, or a setting is missing.
         HelpRequested: The arguments contain `--help`.
     """
     options = _setting_fields(config_class)
     flag_values = _parse_flags(options, argv)
     if HELP in flag_values:
         raise HelpRequested(_format_help(config_class, description, prefix))
+    own_variables = list_variables(config_class, prefix)
+    reject_unknown_variables(environ, service_prefix or prefix, own_variables, other_variables)
     values: dict[str, object] = {}
     missing_flags = []
     for option in options:
         if texts := flag_values.get(option.name) or _read_variables(option, environ, prefix):
             values[option.name] = _parse_value(option, texts)
-        elif secret := encoding.strip(environ.get(option.metadata["secret_variable"], "")):
-            values[option.name] = ClusterSecret(secret.encode())
+        elif (variable := option.metadata["secret_variable"]) in environ:
+            values[option.name] = ClusterSecret(_require_text(variable, environ[variable]).encode())
         elif option.default is MISSING:
             missing_flags.append(f"--{_flag_name(option)}")
     if missing_flags:
@@ -144,10 +153,20 @@ def load[C](
     return config_class(**values)
 
 
+def list_variables(config_class: type, prefix: str) -> list[str]:
+    """Return the names of the environment variables of all settings."""
+    options = _setting_fields(config_class)
+    return [name for option in options for name in _variable_names(option, prefix)]
+
+
+def _variable_names(option: Field, prefix: str) -> list[str]:
+    return [f"{prefix}_{_split_camel_case(name)}".upper() for name in _flag_names(option)]
+
+
 def _read_variables(option: Field, environ: Mapping[str, str], prefix: str) -> list[_RawValue]:
     """Return the value of a setting's environment variable, or no value if none is set."""
-    variables = (f"{prefix}_{_split_camel_case(name)}".upper() for name in _flag_names(option))
-    texts = {name: text for name in variables if (text := encoding.strip(environ.get(name, "")))}
+    variables = _variable_names(option, prefix)
+    texts = {name: encoding.strip(environ[name]) for name in variables if name in environ}
     if len(set(texts.values())) > 1:
         raise ConfigError(f"{' and '.join(texts)} are the same setting, but have different values")
     return list(texts.items())[:1]
@@ -202,14 +221,30 @@ def find_value(name: str, argv: Sequence[str], environ: Mapping[str, str], prefi
 
 
 def _parse_value(option: Field, texts: Sequence[_RawValue]) -> object:
-    """Parse the values given for one setting. Unless it accepts several, the last value wins."""
+    """Parse the values given for one setting. Unless it accepts several, the last value wins.
+
+    That lets an appended flag override an earlier one. A repeated list is rejected instead, because
+    it is usually meant to extend the list.
+    """
     values = []
-    for source, text in texts:
+    for source, raw_text in texts:
+        text = _require_text(source, raw_text)
         try:
-            values.append(option.metadata["parse"](encoding.strip(text)))
+            values.append(option.metadata["parse"](text))
         except ValueError as exc:
             raise ConfigError(f"{source}: {hide_credentials(str(exc))}") from None
-    return tuple(values) if option.metadata["many"] else values[-1]
+    if option.metadata["many"]:
+        return tuple(values)
+    if option.default == () and len(set(values)) > 1:
+        raise ConfigError(f"{source}: give it only once, with commas between the values")
+    return values[-1]
+
+
+def _require_text(source: str, text: str) -> str:
+    """Strip a value, and reject an empty one, which usually comes from an unset variable."""
+    if stripped := encoding.strip(text):
+        return stripped
+    raise ConfigError(f"{source}: the value is empty. Give it a value, or remove the setting")
 
 
 def hide_credentials(message: str) -> str:

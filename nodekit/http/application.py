@@ -26,6 +26,7 @@ from . import json_body
 from .auth import Permission, Tokens
 from .chunking import join_chunks
 from .errors import JSON, PROBLEM, ApiError, Headers, clean_request_id, internal_error
+from .inputs import check_inputs, find_guards
 from .origins import Origins
 from .request import ENCODED_PATH_HEADER, Request, parse_query, restore_path, unquote_utf8
 from .routes import (
@@ -256,11 +257,13 @@ class Api:
             raise ApiError(413, "Request body too large", limit=max_body_bytes)
         await _handle_expect_header(request)
         request[PATH_PARAMS] = path_params
+        body = b"" if route.streams else await read_body(request, max_body_bytes)
+        if route.is_strict:
+            check_inputs(route, self.route_table.routes, target, find_guards(request.headers), body)
         if route.streams:
             request[REAUTHORIZE] = lambda: self._reauthorize(route, request.headers)
             request.get(ON_WAIT, lambda: None)()
             return await self.open_stream(route, request)
-        body = await read_body(request, max_body_bytes)
         if not route.body_is_raw:
             body = json_body.transcode_to_utf8(body, request.headers)
         # The token may have been revoked while the body was arriving.

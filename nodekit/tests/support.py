@@ -9,6 +9,7 @@ from contextlib import asynccontextmanager
 from dataclasses import dataclass
 from functools import partial
 
+import msgspec
 from aiohttp import web
 
 from nodekit.http.application import Api, make_response
@@ -97,7 +98,7 @@ class FakeNode:
 
         return (
             Route("GET", "/websocket", websocket, "", streams=True),
-            Route("POST", "/echo", echo, "", "write"),
+            Route("POST", "/echo", echo, "", "write", body=msgspec.Struct),
             Route("GET", "/read", read, ""),
             Route("GET", "/locks/{name}", lock, ""),
             Route("GET", "/slow", slow, "", None, waits=True),

@@ -44,7 +44,13 @@ class Nodes:
         for url in self.urls:
             server = HttpServer("mesi-cache")
             health = Route("GET", "/healthz", lambda request: request.respond(b"{}"), "")
-            server.serve(Api(SERVICE, [health, Route("POST", "/w", self._write, "")], Counters()))
+            server.serve(
+                Api(
+                    SERVICE,
+                    [health, Route("POST", "/w", self._write, "", dialect="any")],
+                    Counters(),
+                )
+            )
             listener: Any = SimpleNamespace(getsockname=lambda url=url: (url[7:], 80))
             await server.listen(listener, None)
         return NodeGroup(Settings(SERVICE, tuple(self.urls)), AsyncioTransport())

@@ -45,7 +45,14 @@ def simulate(script, *, is_proxied=False):
         health = Route("GET", "/healthz", lambda request: request.respond(b"{}"), "")
         upload = Route("POST", "/upload", node.pending.append, "", waits=True)
         routes = [
-            Route(each.method, prefix + each.path, each.handler, "", waits=each.waits)
+            Route(
+                each.method,
+                prefix + each.path,
+                each.handler,
+                "",
+                waits=each.waits,
+                body_is_raw=True,
+            )
             for each in (*node.routes(), health, upload)
         ]
         server.serve(Api(SERVICE, routes, node.counters))

@@ -46,7 +46,7 @@ def test_flag_overrides_variable_which_overrides_default() -> None:
     assert load().capacity == 1024
     assert load(CACHE_CAPACITY=" 5\r\n").capacity == 5
     assert load("--capacity=6", "--capacity=7", CACHE_CAPACITY="5").capacity == 7
-    assert load(CACHE_CAPACITY="").capacity == 1024
+    assert load("--capacity=6", CACHE_CAPACITY="").capacity == 6
     assert load("--dial=a", "--dial", "b").dial == ("a", "b")
 
 

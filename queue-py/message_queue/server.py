@@ -292,6 +292,7 @@ def _create_api(
         partial(SqsApi, Dispatcher(service, node.config.scheme, tokens)),
         node.warnings,
         common_metrics,
+        lambda: node.lifecycle.record.cluster_id,
     )
 
 

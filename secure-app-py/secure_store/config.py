@@ -31,7 +31,28 @@ from secure_store.vendor.nodekit.config.settings import (
 )
 from secure_store.vendor.nodekit.system import files, remedies
 
+SERVICE_PREFIX = "SECURE_STORE"
 ENV_PREFIX = "SECURE_STORE_NODE"  # Distinct from client variables such as SECURE_STORE_CERT.
+# A node cannot import these names from the witness, so a test compares them with its settings.
+_WITNESS_VARIABLES = [
+    f"{SERVICE_PREFIX}_WITNESS_{name}"
+    for name in [
+        "ADDR",
+        "PEERS",
+        "DATA_DIR",
+        "REQUIRE_PREPARED_DIR",
+        "TLS_CERT",
+        "CERT",
+        "TLS_KEY",
+        "KEY",
+        "TLS_CA",
+        "PEER_CERT",
+        "RELAY_ADDR",
+        "NODE",
+        "LOG_FORMAT",
+        "LOG_LEVEL",
+    ]
+]
 MAX_NAME_BYTES = 64
 DEFAULT_CERT = "server.crt"
 DEFAULT_KEY = "server.key"
@@ -364,7 +385,15 @@ def suggest_private_mode(secret: Path) -> str:
 
 def parse(argv: Sequence[str], environ: Mapping[str, str] = os.environ) -> Config:
     """Build the configuration, or raise `ConfigError` if it is invalid."""
-    return settings.load(Config, argv, environ, ENV_PREFIX, ABOUT)
+    return settings.load(
+        Config,
+        argv,
+        environ,
+        ENV_PREFIX,
+        ABOUT,
+        service_prefix=SERVICE_PREFIX,
+        other_variables=_WITNESS_VARIABLES,
+    )
 
 
 def https_url(text: str, flag: str) -> str:

@@ -34,6 +34,7 @@ SERVICE = contract.Service(
     required_fields=("key", "value"),
     string_fields=("key",),
     get="/get?key=contract",
+    data="/history?key=contract",
     size=2,
     scheme="https",
     headers={"Authorization": "Bearer token-admin-123"},

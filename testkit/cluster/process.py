@@ -105,6 +105,7 @@ class NodeProcess:
             "PYTHONIOENCODING": "utf-8",  # Windows would default to the system code page.
             **self._env,
         }
+        env = {name: value for name, value in env.items() if value}  # "" unsets a variable.
         in_namespace = nullcontext() if self.namespace is None else self.namespace.entered()
         with self.log.open("ab") as log_file, in_namespace:
             self._log_start = log_file.tell()

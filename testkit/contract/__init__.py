@@ -23,13 +23,14 @@ Example:
 from collections.abc import Callable
 from typing import Any, Final
 
-from testkit.contract import documentation, fuzz, peers, requests, responses, startup
+from testkit.contract import documentation, fuzz, inputs, peers, requests, responses, startup
 from testkit.contract.expiry import expiry_is_reported_until_renewal
 from testkit.contract.service import Service, Target, running
 
 CHECKS: Final = (
     *responses.CHECKS,
     *requests.CHECKS,
+    *inputs.CHECKS,
     *documentation.CHECKS,
     *fuzz.CHECKS,
     *peers.CHECKS,

@@ -30,6 +30,7 @@ class Service:
         required_fields: The required fields of that body.
         string_fields: The fields of that body that must be strings.
         get: Path of a GET request that succeeds after the POST.
+        data: Path of a GET request for the POST's data, without anything that changes with time.
         main: Path of main.py, relative to `directory`.
         size: Number of nodes.
         channels: Names of the ports that each node listens on.
@@ -38,6 +39,7 @@ class Service:
         headers: Authorization headers to send with every request.
         public: Paths that need no authorization.
         skip: Documented paths that checks must not call, because they reconfigure the cluster.
+        raw_body_paths: Paths of the writes that accept any body.
         max_body_bytes: The limit on the size of a request body.
         peers_flag: The flag with a peer list that must include the node itself, or None if the list
             contains only the other nodes.
@@ -52,6 +54,7 @@ class Service:
     required_fields: tuple[str, ...]
     string_fields: tuple[str, ...]
     get: str
+    data: str
     main: str = "main.py"
     size: int = 3
     channels: tuple[str, ...] = ("http",)
@@ -60,6 +63,7 @@ class Service:
     headers: Mapping[str, str] = field(default_factory=dict)
     public: tuple[str, ...] = ("/", "/healthz", "/readyz")
     skip: tuple[str, ...] = ()
+    raw_body_paths: tuple[str, ...] = ()
     max_body_bytes: int = 1 << 20
     peers_flag: str | None = None
     file_flag: str = "--cluster_secret_file"

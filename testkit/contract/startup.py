@@ -41,7 +41,8 @@ async def _run_until_exit(
 ) -> _ProcessResult:
     """Start a node that is expected to exit immediately, and return its result."""
     command = [sys.executable, str(service.directory / service.main), *arguments]
-    environment = {**os.environ, "CLUSTER_SECRET": "", **service.env}
+    inherited = {name: value for name, value in os.environ.items() if name != "CLUSTER_SECRET"}
+    environment = {**inherited, **service.env}
     # Use a thread instead of an asyncio subprocess, whose transport could outlive this test's event
     # loop and cause a warning in a later test.
     try:
@@ -143,6 +144,8 @@ async def invalid_flags_are_rejected(service: Service, root: Path) -> None:
             ([flag.replace(bind, "127.0.0.1:99999") for flag in flags], "99999"),
             ([flag.replace(bind, "127.0.0.1") for flag in flags], ""),
             (_with_flag(flags, service.file_flag, missing_path), service.file_flag),
+            (_with_flag(flags, "--peers", ""), "--peers"),
+            ([*flags, "--data_dir="], "--data_dir"),
         )
         # Run the cases in pairs, which saves time without overloading the machine.
         for pair in zip(cases[::2], cases[1::2], strict=True):

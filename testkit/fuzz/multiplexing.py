@@ -133,7 +133,15 @@ async def _run_node(case: Case, split: Splitter) -> Outcome:
         Route("GET", "/read", echo, "", prepare=lambda target: target.encode),
         Route("GET", "/wait", wait, "", waits=True),
         Route("GET", "/locks/{name}", echo, ""),
-        Route("POST", "/locks/{name}", echo, "", "write"),
+        Route(
+            "POST",
+            "/locks/{name}",
+            echo,
+            "",
+            "write",
+            body_is_raw=True,
+            headers=[{"name": "Idempotency-Key"}],
+        ),
     )
     # A cached layout can make the node decline a later request, so runs must not share the cache.
     parser._layouts.clear()

@@ -21,6 +21,7 @@ SERVICE: Final = contract.Service(
     required_fields=("text",),
     string_fields=("text",),
     get="/readyz",
+    data="/readyz",
     size=1,
     link_path=None,
 )

@@ -38,7 +38,6 @@ from mesi_cache.explain import describe_response
 from mesi_cache.metrics import Metrics
 from mesi_cache.vendor.nodekit.config.cluster_secret import SECRET_HEADER, ClusterSecret
 from mesi_cache.vendor.nodekit.http.errors import ApiError
-from mesi_cache.vendor.nodekit.http.health import respond_with_readiness
 from mesi_cache.vendor.nodekit.http.json_body import convert_query
 from mesi_cache.vendor.nodekit.http.request import Request, parse_query
 from mesi_cache.vendor.nodekit.http.routes import PreparedRead, Route
@@ -205,7 +204,6 @@ class Handlers:
 
     async def touch(self, request: Request) -> None:
         """Handle `POST /touch`."""
-        _reject_idempotency_key(request)
         body = decode_json(request.body, _touch_decoder)
         key = check_key(body.key)
         write_id = queried_write_id(request.target)
@@ -264,7 +262,6 @@ class Handlers:
 
     async def mwrite(self, request: Request) -> None:
         """Handle `POST /mwrite`."""
-        _reject_idempotency_key(request)
         decode = schemas.decode_write_many
         changes = (
             await run_offloaded(decode, request.body)
@@ -275,7 +272,6 @@ class Handlers:
 
     async def mdelete(self, request: Request) -> None:
         """Handle `POST /mdelete`."""
-        _reject_idempotency_key(request)
         await self._apply_batch(
             request, [(key, Delete()) for key in _decode_keys(request.body)], "keys[{}]"
         )
@@ -314,7 +310,6 @@ class Handlers:
 
     async def clear(self, request: Request) -> None:
         """Handle `POST /clear`."""
-        _reject_idempotency_key(request)
         body = decode_json(request.body, _clear_decoder)
         prefix = check_key(body.prefix, "prefix", MAX_PREFIX_BYTES)
         try:
@@ -355,10 +350,6 @@ class Handlers:
         request.respond(
             msgspec.json.encode(await self._service.copies(params.search, params.after))
         )
-
-    def readyz(self, request: Request) -> None:
-        """Handle `GET /readyz`."""
-        respond_with_readiness(request, self._service.not_ready_reason(), self._service.warnings())
 
     # --- Membership ---
 
@@ -405,7 +396,7 @@ class Handlers:
         """Return the routes for other members, which use the cluster secret instead of a token."""
         return (
             Route("GET", PEER_NAME, self.peer_name, "", None),
-            Route("POST", PEER_JOIN, self.peer_join, "", None),
+            Route("POST", PEER_JOIN, self.peer_join, "", None, body=schemas.Join),
         )
 
 
@@ -421,12 +412,6 @@ def _decode_keys(body: bytes) -> list[str]:
 
 def _check_keys(keys: list[str]) -> list[str]:
     return [check_key(key, f"keys[{i}]") for i, key in enumerate(keys)]
-
-
-def _reject_idempotency_key(request: Request) -> None:
-    """Reject the header on a route that lacks support, because ignoring it makes retries unsafe."""
-    if schemas.IDEMPOTENCY_KEY in request.headers:
-        raise ApiError(400, "Idempotency-Key is for single changes", field=schemas.IDEMPOTENCY_KEY)
 
 
 class _ResponseWriter:

@@ -137,7 +137,8 @@ class CacheNode(MemberOperations, Memoizer, AsyncOnly):
         urls = [f"{'https' if flags.get('tls_cert') else 'http'}://{address}" for address in addrs]
         if not addrs:
             raise ConfigError("addr: expected at least one address")
-
+        if data_dir == "" or not all(map(str.strip, peer_urls)):
+            raise ConfigError("data_dir and peers cannot be empty strings: omit them instead")
         if len(addrs) > 1 and id is not None:
             raise ConfigError("id cannot be used with several addresses: omit it")
 

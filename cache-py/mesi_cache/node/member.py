@@ -246,12 +246,10 @@ class Member:
                         metrics_types=(documented_responses.NodeMetrics,),
                         error_type=documented_responses.Error,
                         current_warnings=node.warnings,
+                        cluster_id=node.cluster_id,
                         common_metrics=self._common_metrics,
                     ),
                     *handlers.peer_routes(),
-                    Route(
-                        "GET", "/readyz", handlers.readyz, "Check whether the node is ready", None
-                    ),
                     Route("GET", LINK_PATH, node.peers.links.accept, "", None, streams=True),
                     Route("GET", NEAR_PATH, node.near_sessions.accept, "", streams=True),
                 ),

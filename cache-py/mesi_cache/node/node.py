@@ -256,6 +256,12 @@ class NodeDriver(ClientCalls):
         )
         return dict(msgspec.to_builtins(status))  # `CacheNode.status` returns a dictionary.
 
+    def cluster_id(self) -> str:
+        """Return the ID for `/readyz`. A lone member stores none, and reports its directory's."""
+        record = self._lifecycle.record
+        is_alone = len(self.machine.membership.members.names) == 1 and not self._config.join
+        return record.cluster_id or (record.history.directory_id if is_alone else "")
+
     def not_ready_reason(self) -> str | None:
         """Return the reason why the node is not ready, or None if it is."""
         if self._executor.is_stopping:

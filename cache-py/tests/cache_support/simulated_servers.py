@@ -80,7 +80,7 @@ class Servers:
         self.expects_refusals = False
         self.refusals: list[str] = []
         self.cleanup = cleanup
-        self._member_flags: dict[Host, str] = {}  # `--peers` or `--join`.
+        self.member_flags: dict[Host, str] = {}  # `--peers` or `--join`.
         self._reused_urls: dict[Host, str] = {}
         self.write_tokens({})
 
@@ -93,7 +93,7 @@ class Servers:
     def list_members_as_peers(self) -> None:
         """Start each member with all members in `--peers` from now on."""
         peers = f"--peers={','.join(map(self.url, self.members))}"
-        self._member_flags = dict.fromkeys(self.members, peers)
+        self.member_flags = dict.fromkeys(self.members, peers)
 
     async def start(self, size: int, *flags: str) -> list[Host]:
         """Start a new cluster, wait until it is healthy, and return its members."""
@@ -112,7 +112,7 @@ class Servers:
         host = self._new_host()
         if url:
             self._reused_urls[host] = url
-        self._member_flags[host] = f"--join={','.join(map(self.url, self.members))}"
+        self.member_flags[host] = f"--join={','.join(map(self.url, self.members))}"
         self.members.append(host)
         host.start()
         return host
@@ -121,12 +121,12 @@ class Servers:
         """Return a stopped host whose node has the ID and the peers of `original`."""
         host = self._new_host()
         peers = ",".join(self.url(other) for other in self.members if other is not original)
-        self._member_flags[host] = f"--peers={peers}"
+        self.member_flags[host] = f"--peers={peers}"
         self.host_flags[host] = [f"--id={original.name}"]
         return host
 
     def is_initial_member(self, host: Host) -> bool:
-        return self._member_flags[host].startswith("--peers")
+        return self.member_flags[host].startswith("--peers")
 
     def _new_host(self) -> Host:
         return Host(self.loop, f"node{len(self.loop.hosts) + 1}", self.root, self._serve)
@@ -157,7 +157,7 @@ class Servers:
             f"--data_dir={host.directory}",
             f"--tokens_file={self.root / 'tokens.json'}",
             "--insecure",
-            self._member_flags[host],
+            self.member_flags[host],
             *self.flags,
             *(flag.format(data_dir=host.directory) for flag in self.host_flags.get(host, ())),
         ]

@@ -294,6 +294,8 @@ def test_repeatable_flag_accepts_list() -> None:
         ({"addr": []}, "at least one address"),
         ({"addr": ["127.0.0.1:1", "127.0.0.1:2"], "id": "x"}, "several addresses"),
         ({"peers": ["somewhere"]}, "--peers"),
+        ({"peers": ""}, "cannot be empty"),
+        ({"data_dir": ""}, "cannot be empty"),
     ],
 )
 def test_invalid_flags_raise_config_error(flags: dict[str, Any], message: str) -> None:

@@ -60,12 +60,12 @@ def test_emptied_member_with_a_shorter_list_needs_the_original_one(tmp_path: Pat
         first, _, member = await cluster.start(3)
         await asyncio.sleep(2)
         member.erase()
-        cluster.host_flags[member] = [f"--peers={cluster.url(first)}"]
+        cluster.member_flags[member] = f"--peers={cluster.url(first)}"
         member.start()
         await asyncio.sleep(6)
         assert "original --peers" in await read_reason(cluster, member)
         await cluster.stop(member)
-        cluster.host_flags.clear()
+        cluster.list_members_as_peers()
         member.start()
         await cluster.until_healthy()
 

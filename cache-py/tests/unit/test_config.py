@@ -14,6 +14,7 @@ WALKTHROUGH_FLAGS = [
     "--capacity=10",
     "--id=nodeA",
 ]
+OWN_FLAGS = [flag for flag in WALKTHROUGH_FLAGS if not flag.startswith("--peers")]
 
 
 def test_walkthrough_flags_are_sufficient() -> None:
@@ -42,14 +43,14 @@ def test_writes_are_synced_unless_a_flag_says_otherwise(
 
 def test_advertised_address_is_the_member_url() -> None:
     parsed = config.parse(
-        [*WALKTHROUGH_FLAGS, "--advertise_addr=a:1", "--insecure", "--peers=http://a:1,http://b:1"],
+        [*OWN_FLAGS, "--advertise_addr=a:1", "--insecure", "--peers=http://a:1,http://b:1"],
         {},
     )
     assert (parsed.url, parsed.peers, parsed.addr.port) == ("http://a:1", ("http://b:1",), 8000)
 
 
 def test_warns_about_peer_with_different_scheme(caplog: pytest.LogCaptureFixture) -> None:
-    config.parse([*WALKTHROUGH_FLAGS, "--peers=https://b:1"], {})
+    config.parse([*OWN_FLAGS, "--peers=https://b:1"], {})
     assert "peer https://b:1 does not use this node's scheme, http" in caplog.text
 
 
@@ -62,7 +63,7 @@ def test_warnings_are_logged_after_logging_is_configured(
         server.process, "raise_descriptor_limit", Mock(side_effect=InterruptedError)
     )
     with pytest.raises(InterruptedError):
-        server.run([*WALKTHROUGH_FLAGS, "--peers=https://b:1"])
+        server.run([*OWN_FLAGS, "--peers=https://b:1"])
     assert "peer https://b:1 does not use" in caplog.text
 
 
@@ -117,7 +118,7 @@ def test_own_url_in_peers_is_ignored() -> None:
 )
 def test_invalid_flag_gives_one_line_error(flags: list[str], message: str) -> None:
     with pytest.raises(ConfigError, match=message) as caught:
-        config.parse(WALKTHROUGH_FLAGS + flags, {})
+        config.parse(OWN_FLAGS + flags, {})
     assert "\n" not in str(caught.value)
 
 
@@ -134,7 +135,7 @@ def test_invalid_flag_gives_one_line_error(flags: list[str], message: str) -> No
 )
 def test_peers_decides_whether_node_joins(peers: str, join: str, expected: object) -> None:
     flags = [
-        *WALKTHROUGH_FLAGS,
+        *OWN_FLAGS,
         "--advertise_addr=a:1",
         "--insecure",
         f"--peers={peers}",
@@ -146,7 +147,7 @@ def test_peers_decides_whether_node_joins(peers: str, join: str, expected: objec
 
 def test_initial_node_rejects_the_address_of_another_cluster() -> None:
     flags = [
-        *WALKTHROUGH_FLAGS,
+        *OWN_FLAGS,
         "--advertise_addr=a:1",
         "--insecure",
         "--peers=a:1,b:1",

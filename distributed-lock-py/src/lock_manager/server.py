@@ -389,6 +389,7 @@ class _Server:
             metrics_types=(NodeMetrics,),
             error_type=Error,
             current_warnings=node.monitor.warnings,
+            cluster_id=lambda: self._lifecycle.record.cluster_id,
             common_metrics=self._common_metrics,
         )
         return Api(

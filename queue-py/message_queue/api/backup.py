@@ -27,7 +27,6 @@ import msgspec
 from msgspec import Meta, Struct
 
 from message_queue.api.schemas import (
-    NoQuery,
     SettingsBody,
     check_name,
     decode_json,
@@ -188,7 +187,6 @@ class BackupHandlers:
 
     async def restore(self, request: Request) -> None:
         """Handle `POST /admin/restore`."""
-        read_query(request.target, NoQuery)
         body = decode_json(request.body, _restore_decoder)
         for record in body.records:
             _check_record(record)

@@ -153,7 +153,6 @@ class Handlers:
 
     async def stream(self, request: web.BaseRequest) -> web.StreamResponse:
         """Handle `GET /stream`."""
-        read_query(request.raw_path, NoQuery)
         return await self._streams.serve(request, self._access)
 
     # --- Queues -----------------------------------------------------------------------------------
@@ -259,7 +258,6 @@ class Handlers:
 
     async def _change_ring(self, request: Request, *, join: bool) -> None:
         body = decode_json(request.body, _ring_decoder)
-        read_query(request.target, NoQuery)
         try:
             addr = str(parse_address(body.addr))
         except ValueError as error:

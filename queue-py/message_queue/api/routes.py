@@ -38,6 +38,7 @@ def build_api(
     create_api: Callable[..., Api] = Api,
     current_warnings: Callable[[], Sequence[str]] = tuple,
     common_metrics: CommonMetrics | None = None,
+    cluster_id: Callable[[], str] = str,
 ) -> Api:
     """Build the API that the node's HTTP server serves.
 
@@ -53,6 +54,7 @@ def build_api(
         create_api: `Api`, or a subclass that adds another protocol.
         current_warnings: Returns the warnings for `/readyz` that can change while the node runs.
         common_metrics: The source of the metrics that all services share.
+        cluster_id: Returns the cluster's ID for `/readyz`.
     """
     access = Access(tokens)
     queue_routes = route_table(Handlers(service, metrics, streams, access))
@@ -75,6 +77,7 @@ def build_api(
         "Message queue",
         __version__,
         current_warnings=current_warnings,
+        cluster_id=cluster_id,
         status_types=(NodeStatus,),
         metrics_types=(NodeMetrics,),
         common_metrics=common_metrics,

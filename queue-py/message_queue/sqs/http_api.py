@@ -66,6 +66,7 @@ class SqsApi(Api):
                 body_is_raw=True,  # It can be a form, and the signature covers its bytes.
                 is_safe=False,
                 max_body_bytes=limit,
+                dialect="SQS",
             )
             for method, path in (
                 ("POST", "/"),

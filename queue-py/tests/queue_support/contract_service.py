@@ -27,5 +27,6 @@ SERVICE = contract.Service(
     required_fields=("body", "queue"),
     string_fields=("queue",),
     get="/queues/contract",
+    data="/queues/contract/peek?max=100",
     peers_flag="--peers",
 )

@@ -60,12 +60,11 @@ def healthz(context: RequestContext) -> Response:
 
 def readyz(context: RequestContext) -> Response:
     """Report that the node can serve requests, or raise a 503 with the reason."""
-    reason = context.service.health.not_ready_reason()
-    warnings = context.service.health.readiness_warnings()
-    details = {"warnings": warnings} if warnings else {}
-    if reason is not None:
-        raise health.not_ready(reason, **details)
-    return json_response({"status": "ready", **details}, context.read_headers())
+    state = context.service.health
+    body = health.encode_readiness(
+        state.not_ready_reason(), state.readiness_warnings(), state.cluster_id
+    )
+    return Response(body, headers=context.read_headers())
 
 
 def metrics(context: RequestContext) -> Response:
@@ -302,6 +301,7 @@ ROUTES = (
         adoption.adopt_tokens,
         "Adopt the descendants of another static token",
         body=AdoptBody,
+        is_repeatable=True,
         response=responses.TokensAdopted,
         error_statuses=(409,),
         headers=("X-Replication",),
@@ -324,6 +324,7 @@ ROUTES = (
         tokens.renew_self,
         "Renew the caller's token",
         body=RenewBody,
+        is_repeatable=True,
         response=responses.TokenRenewed,
         headers=("X-Replication",),
         is_write=True,

@@ -36,6 +36,11 @@ class LazyCommand(click.Command):
         super().__init__(name, short_help=short_help)
         self._target = target
 
+    def load(self) -> click.Command:
+        """Import and return the real command."""
+        command: click.Command = resolve_name(f"secure_store.cli.{self._target}")
+        return command
+
     def make_context(
         self,
         info_name: str | None,
@@ -46,9 +51,8 @@ class LazyCommand(click.Command):
         """Return the real command's context, through which the group then invokes that command."""
         if parent is not None:
             process.program = parent.find_root().command_path  # For messages and examples.
-        command: click.Command = resolve_name(f"secure_store.cli.{self._target}")
         # An admin command normalizes its own flags, so it must not inherit the group's function.
-        return command.make_context(info_name, args, parent, token_normalize_func=str, **extra)
+        return self.load().make_context(info_name, args, parent, token_normalize_func=str, **extra)
 
 
 ADMIN_COMMANDS = (
@@ -98,8 +102,9 @@ main.add_command(members.members)
 def status(safe_to_stop: str | None, as_json: bool, connection: ConnectionOptions) -> None:
     """Show whether each node is ready, and its problems. Exit with 0 if all are ready.
 
-    Only --safe_to_stop sends a token, and its NODE can also be `witness`. Without that option, the
-    nodes' certificates are verified only if --cert, --ca or --pin is given.
+    Nodes of different clusters are an error too. Only --safe_to_stop sends a token, and its NODE
+    can also be `witness`. Without that option, the nodes' certificates are verified only if --cert,
+    --ca or --pin is given.
     """
     if safe_to_stop is not None:
         members = run_or_exit(

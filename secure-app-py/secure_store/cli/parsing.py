@@ -12,6 +12,7 @@ import click
 
 from secure_store.cli.failures import exit_on_failure
 from secure_store.vendor.nodekit.cli.commands import combine_options
+from secure_store.vendor.nodekit.cli.strict_command import StrictCommand
 from secure_store.vendor.nodekit.config.settings import canonical_flag
 from secure_store.vendor.nodekit.system import process
 
@@ -23,7 +24,7 @@ _FLAG = re.compile(r"[-\u2010-\u2015\u2212]{1,2}([A-Za-z][\w-]+)(=.*)?", re.DOTA
 _NEGATIVE_NUMBER = re.compile(r"-\d+|-\d*\.\d+")
 
 
-class Command(click.Command):
+class Command(StrictCommand):
     """A command that accepts the same flag spellings as a node and shows examples in its help.
 
     Case, hyphens and underscores are ignored, so `--dataDir` and `--data-dir` mean `--data_dir`.

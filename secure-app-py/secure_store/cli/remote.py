@@ -18,7 +18,7 @@ from secure_store.cli.failures import CommandError
 from secure_store.cli.parsing import Decorator, option_group
 from secure_store.client import NewToken, SecureClient, SecureError
 from secure_store.client.secure_client import parse_node_urls
-from secure_store.client.trust import Trust, TrustError, trust_from_environment
+from secure_store.client.trust import Trust, trust_from_environment
 from secure_store.vendor.nodekit.client.credentials import Token, follow_token_file
 from secure_store.vendor.nodekit.config.errors import ConfigError
 from secure_store.vendor.nodekit.formats import encoding
@@ -97,7 +97,7 @@ def connection_options(
 def resolve_urls(connection: ConnectionOptions) -> list[str]:
     """Return the node URLs from `--url`, the environment or the default, in that order."""
     source = "--url" if connection.url else URL_VARIABLE
-    text = ",".join(connection.url) or os.environ.get(URL_VARIABLE, "").strip() or DEFAULT_URL
+    text = ",".join(connection.url) if connection.url else os.environ.get(URL_VARIABLE, DEFAULT_URL)
     try:
         return list(parse_node_urls(text))
     except ValueError as e:
@@ -173,7 +173,7 @@ def resolve_trust(connection: ConnectionOptions) -> Trust:
             cert=[expand_path(path) for path in connection.cert],
             pin=connection.pin,
         )
-    except TrustError as e:
+    except ValueError as e:
         raise ConfigError(f"--cert/--ca/--pin: {e}") from None
 
 

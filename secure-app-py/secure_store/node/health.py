@@ -97,6 +97,11 @@ class Health:
             self._failover_monitor.tick(now_ms)
         self._quota_monitor.tick(self._engine.view.tokens, now_ms)
 
+    @property
+    def cluster_id(self) -> str:
+        """The ID of the cluster, which is empty until the node has joined one."""
+        return self._directory.lifecycle.record.cluster_id
+
     def not_ready_reason(self) -> str | None:
         """Return the reason why the node should receive no clients, or None if it is ready."""
         return self.not_serving_reason() or status.rejoin_reason(

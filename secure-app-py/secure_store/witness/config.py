@@ -5,6 +5,7 @@ from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
 from pathlib import Path
 
+from secure_store import config as node
 from secure_store.config import DEFAULT_CERT, DEFAULT_KEY, TLS_CA_HELP, Address, ConfigError
 from secure_store.vendor.nodekit.config import addresses, settings
 from secure_store.vendor.nodekit.config.settings import (
@@ -120,4 +121,12 @@ class WitnessConfig:
 
 def parse(argv: Sequence[str], environ: Mapping[str, str] = os.environ) -> WitnessConfig:
     """Build the configuration, or raise `ConfigError` if it is invalid."""
-    return settings.load(WitnessConfig, argv, environ, ENV_PREFIX, ABOUT)
+    return settings.load(
+        WitnessConfig,
+        argv,
+        environ,
+        ENV_PREFIX,
+        ABOUT,
+        service_prefix=node.SERVICE_PREFIX,
+        other_variables=settings.list_variables(node.Config, node.ENV_PREFIX),
+    )

@@ -41,7 +41,7 @@ from secure_store.transport.witness_link import (
     create_links,
 )
 from secure_store.vendor.nodekit.http.errors import ApiError
-from secure_store.vendor.nodekit.http.health import respond_with_readiness
+from secure_store.vendor.nodekit.http.health import encode_readiness
 from secure_store.vendor.nodekit.http.request import Request
 from secure_store.vendor.nodekit.http.server import HttpServer
 from secure_store.vendor.nodekit.invariants import InvariantViolation
@@ -106,7 +106,7 @@ class WitnessServer:
 
     def readyz(self, request: Request) -> None:
         """Respond to the readiness check."""
-        respond_with_readiness(request, self.not_ready_reason(), self.warnings())
+        request.respond(encode_readiness(self.not_ready_reason(), self.warnings()))
 
     def not_ready_reason(self) -> str | None:
         """Return why the directory is refused, or None. An empty witness is ready."""

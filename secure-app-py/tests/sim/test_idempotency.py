@@ -63,7 +63,8 @@ async def test_key_cannot_be_reused_with_another_method(
         headers = {"Idempotency-Key": path}
         assert (await pair.request(pair.a, method, path, body, headers)).status == 200
         await asyncio.sleep(delay_s)
-        assert (await pair.request(pair.a, other_method, path, body, headers)).status == 422
+        other_body = {} if other_method == "DELETE" else body
+        assert (await pair.request(pair.a, other_method, path, other_body, headers)).status == 422
         assert (await pair.request(pair.a, method, path, body, headers)).status == 200
 
 

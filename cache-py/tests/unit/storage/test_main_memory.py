@@ -498,9 +498,9 @@ async def test_busy_sqlite_file_is_retried(
     await running.crash()
 
 
-@pytest.mark.parametrize("store", ["", "memory"])
-async def test_expired_values_are_swept_without_traffic(tmp_path: Path, store: str) -> None:
-    running = RunningMemory(_config(tmp_path, f"--store={store}", "--store_bytes=1000000000"))
+@pytest.mark.parametrize("flags", [[], ["--store=memory"]], ids=["sqlite", "memory"])
+async def test_expired_values_are_swept_without_traffic(tmp_path: Path, flags: list[str]) -> None:
+    running = RunningMemory(_config(tmp_path, *flags, "--store_bytes=1000000000"))
     memory, keys = running.memory, [f"k{number}" for number in range(3 * SWEEP_BATCH_SIZE)]
     # The values become due for removal only after the first save.
     expires_ms = int(time.time() * 1000) - EXPIRY_GRACE_MS + 300

@@ -11,6 +11,7 @@ import msgspec
 
 from lock_manager.cli.program import Connection, connection_options, min_token_option
 from lock_manager.vendor.nodekit.cli import commands, terminal
+from lock_manager.vendor.nodekit.cli.strict_command import StrictCommand
 from lock_manager.vendor.nodekit.formats import encoding, json_codec
 from lock_manager.vendor.nodekit.system import files
 
@@ -36,7 +37,7 @@ def _parse_backup(data: bytes, source: str) -> Backup:
     return document
 
 
-@click.command(short_help="Save a consistent backup of a running cluster.")
+@click.command(cls=StrictCommand, short_help="Save a consistent backup of a running cluster.")
 @connection_options
 @_file_argument
 def backup(connection: Connection, file: str) -> None:
@@ -62,7 +63,7 @@ def backup(connection: Connection, file: str) -> None:
     terminal.echo(f"saved {_count_holds(document)} to {terminal.escape(file)}")
 
 
-@click.command(short_help="Load a backup into a new cluster.")
+@click.command(cls=StrictCommand, short_help="Load a backup into a new cluster.")
 @connection_options
 @_file_argument
 @min_token_option
@@ -98,7 +99,9 @@ def restore(connection: Connection, file: str, min_fencing_token: int | None) ->
     )
 
 
-@click.command("raise-tokens", short_help="Raise the fencing tokens after a loss of data.")
+@click.command(
+    "raise-tokens", cls=StrictCommand, short_help="Raise the fencing tokens after a loss of data."
+)
 @connection_options
 @min_token_option
 def raise_tokens(connection: Connection, min_fencing_token: int | None) -> None:

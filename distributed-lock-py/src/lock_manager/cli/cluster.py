@@ -5,9 +5,12 @@ import click
 from lock_manager.cli.members import LockMembers
 from lock_manager.cli.program import Connection, check_utf8, connection_options, min_token_option
 from lock_manager.vendor.nodekit.cli import commands, terminal
+from lock_manager.vendor.nodekit.cli.strict_command import StrictCommand
 
 
-@click.command(short_help="Transfer the leadership of the cluster to another node.")
+@click.command(
+    cls=StrictCommand, short_help="Transfer the leadership of the cluster to another node."
+)
 @connection_options
 @click.argument("target", metavar="[ID]", required=False, callback=check_utf8)
 def transfer(connection: Connection, target: str | None) -> None:
@@ -24,7 +27,9 @@ def transfer(connection: Connection, target: str | None) -> None:
     terminal.echo(f"{terminal.escape(str(leader_id))} is the leader")
 
 
-@click.command(short_help="Recover from the permanent loss of a majority of the nodes.")
+@click.command(
+    cls=StrictCommand, short_help="Recover from the permanent loss of a majority of the nodes."
+)
 @connection_options
 @click.argument("lost", metavar="LOST_ID...", nargs=-1, required=True)
 @min_token_option

@@ -11,6 +11,7 @@ import click
 
 from lock_manager.cli.program import main
 from lock_manager.vendor.nodekit.cli import commands
+from lock_manager.vendor.nodekit.cli.strict_command import StrictCommand
 from lock_manager.vendor.nodekit.config.settings import ConfigError
 from lock_manager.vendor.nodekit.lifecycle.facts import Condition
 
@@ -23,7 +24,7 @@ _NOTHING_LEFT = (
 )
 
 
-@click.command(short_help="Inspect the data directory of a stopped node.")
+@click.command(cls=StrictCommand, short_help="Inspect the data directory of a stopped node.")
 @commands.data_dir_option(main)
 @commands.doctor_options
 def doctor(data_dir: Path, prepare: str | None, accept_data_loss: bool) -> None:

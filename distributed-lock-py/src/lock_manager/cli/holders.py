@@ -12,6 +12,7 @@ import click
 from lock_manager.cli.program import Connection, check_utf8, connection_options, fail_with
 from lock_manager.client import Holder, LockError
 from lock_manager.vendor.nodekit.cli import commands, terminal
+from lock_manager.vendor.nodekit.cli.strict_command import StrictCommand
 from lock_manager.vendor.nodekit.client import admin_client
 
 
@@ -26,7 +27,7 @@ def describe_holders(holders: Iterable[Mapping[str, Any]]) -> str:
     )
 
 
-@click.command(short_help="List the locks with their holders and waiters.")
+@click.command(cls=StrictCommand, short_help="List the locks with their holders and waiters.")
 @connection_options
 @commands.as_json
 def locks(connection: Connection, as_json: bool) -> None:
@@ -41,7 +42,9 @@ def locks(connection: Connection, as_json: bool) -> None:
     terminal.print_table(("lock_name", "holders", "waiters"), rows, always_json=as_json)
 
 
-@click.command(short_help="Print the leader of an election, or the holder of a lock.")
+@click.command(
+    cls=StrictCommand, short_help="Print the leader of an election, or the holder of a lock."
+)
 @connection_options
 @click.argument("name", callback=check_utf8)
 @click.option(
@@ -82,7 +85,7 @@ def _print_leader(holder: Holder | None, as_json: bool) -> None:
         terminal.print_value(holder.value or holder.client_id)
 
 
-@click.command(short_help="Release a lock.")
+@click.command(cls=StrictCommand, short_help="Release a lock.")
 @connection_options
 @click.argument("name", callback=check_utf8)
 @click.option("--client_id", metavar="ID", callback=check_utf8, help="Release this client's hold.")

@@ -268,4 +268,4 @@ def route(
         else:
             request.respond(result.body, result.status)
 
-    return Route("POST", JOIN_PATH, join, "Admit a node to the ring", None)
+    return Route("POST", JOIN_PATH, join, "Admit a node to the ring", None, body=JoinRequest)

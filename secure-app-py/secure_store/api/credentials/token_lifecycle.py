@@ -161,7 +161,7 @@ async def issue(
         metadata=spec.metadata,
     )
     _describe_for_audit(context, token)
-    # Ignore any Idempotency-Key, because a replay could not return the secret.
+    # An Idempotency-Key cannot be honored, because a replay could not return the secret.
     _, headers = await submit_write(context, (*other_ops, AddOp(token)), cache_response=False)
     # The stored token may expire sooner, because it cannot outlive its parent.
     return IssuedToken(secret, service.view.tokens.by_accessor.get(accessor, token), headers)

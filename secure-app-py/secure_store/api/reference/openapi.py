@@ -39,6 +39,22 @@ _HEADERS = {
     429: {"Retry-After": True},
     503: {"Retry-After": False},
 }
+
+
+def _header(name: str, example: str, description: str) -> dict[str, object]:
+    schema = {"type": "string", "examples": [example]}
+    return {"name": name, "in": "header", "schema": schema, "description": description}
+
+
+# The request headers that a route evaluates if it can respond with this status.
+_REQUEST_HEADERS = {
+    412: [
+        _header("If-Match", '"3"', "The key must have one of these versions, or any for `*`."),
+        _header("If-None-Match", "*", "The key must not have these versions, or any for `*`."),
+    ],
+    422: [_header("Idempotency-Key", "order-17", "Makes the request safe to retry for a day.")],
+}
+_UNSTORED_KEY = _header("Idempotency-Key", "login-1", "Not stored: a retry is executed again.")
 _COMMON_STATUSES = (400, 401, 403, 421, 429, 503)  # A replica sends 421 to tokens with a use limit.
 
 
@@ -54,6 +70,7 @@ def define_route(
     media_types: tuple[str, ...] = ("application/json",),
     headers: tuple[str, ...] = (),
     is_public: bool = False,
+    is_repeatable: bool = False,
     action: str = "",
     **attributes: Any,
 ) -> Route:
@@ -66,10 +83,12 @@ def define_route(
         summary: A one-line description, or "" if the OpenAPI document omits the route.
         body: The type of the request body.
         response: The type of the JSON body of a 200.
-        error_statuses: The route's own statuses.
+        error_statuses: The route's own statuses. 412 declares the conditional request headers, and
+            422 declares `Idempotency-Key`.
         media_types: The media types of a 200.
         headers: The headers that a 200 may have.
         is_public: Whether no token is required. Otherwise, the handler checks the permissions.
+        is_repeatable: Whether a retry is harmless, so that `Idempotency-Key` is not needed.
         action: The audit action. It defaults to the handler's name.
         **attributes: Further attributes of `Route`.
     """
@@ -77,6 +96,7 @@ def define_route(
     common = (400,) if is_public else _COMMON_STATUSES
     statuses = sorted({200, *common, *((413,) if body else ()), *error_statuses})
     by_status = {**_HEADERS, 200: dict.fromkeys(headers, False)}
+    request_headers = [header for status in statuses for header in _REQUEST_HEADERS.get(status, ())]
     return Route(
         method,
         path,
@@ -86,6 +106,7 @@ def define_route(
         action=action,
         description=summary and descriptions.OPERATIONS[action],
         body=body,
+        headers=[_UNSTORED_KEY] if is_repeatable else request_headers,
         body_example=descriptions.BODY_EXAMPLES.get(action),
         path_params=descriptions.PATH_PARAMETERS,
         path_param_schema=ROLE_SCHEMA,

@@ -549,11 +549,14 @@ class Ready(_StrictResponse, frozen=True):
 
     Attributes:
         status: Always `ready`.
+        cluster_id: The ID of the node's cluster. Omitted until the members have agreed on one.
+            Example: "9f2c41d07be35a68"
         warnings: Problems that do not stop the node from serving. Omitted if there are none.
             Example: ["The replica is not in step, so new writes are stored on one disk only."]
     """
 
     status: Literal["ready"]
+    cluster_id: str = ""
     warnings: list[str] = []
 
 

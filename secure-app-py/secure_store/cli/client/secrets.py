@@ -22,6 +22,7 @@ from secure_store.cli.remote import ConnectionOptions
 from secure_store.client import SecureClient, Written
 from secure_store.client.binary import decode_binary, encode_binary
 from secure_store.vendor.nodekit.cli import commands, terminal
+from secure_store.vendor.nodekit.cli.strict_command import StrictCommand
 from secure_store.vendor.nodekit.config.errors import ConfigError
 from secure_store.vendor.nodekit.formats.json_codec import unquote_json
 
@@ -41,7 +42,7 @@ def _run_on_key[T](
     return run_or_exit(connection, run)
 
 
-@click.command(short_help="Print a secret.")
+@click.command(cls=StrictCommand, short_help="Print a secret.")
 @commands.as_json
 @click.option("--field", help="Print only this field of a secret that is a JSON object.")
 @_version_option
@@ -89,7 +90,7 @@ def _output_value(key: str, value: msgspec.Raw, out: str | None) -> None:
         click.echo(data, nl=False)
 
 
-@click.command("set", short_help="Write a secret.")
+@click.command("set", cls=StrictCommand, short_help="Write a secret.")
 @commands.as_json
 @click.option(
     "--ttl", "ttl_s", type=click.FloatRange(0.001), help="Lifetime of the value, in seconds."
@@ -182,7 +183,7 @@ def _read_value(value: str | None, file: str | None, *, binary: bool, as_json: b
     return values.decode_exact_text(data, file)
 
 
-@click.command("list", short_help="List the names of secrets.")
+@click.command("list", cls=StrictCommand, short_help="List the names of secrets.")
 @commands.as_json
 @click.argument("prefix", default="")
 @client_options
@@ -196,7 +197,7 @@ def list_(as_json: bool, prefix: str, connection: ConnectionOptions) -> None:
     run_or_exit(connection, print_keys)
 
 
-@click.command(short_help="List the versions of a secret.")
+@click.command(cls=StrictCommand, short_help="List the versions of a secret.")
 @commands.as_json
 @click.argument("key")
 @client_options
@@ -228,7 +229,7 @@ def _report_change(key: str, written: Written, as_json: bool) -> None:
     warn_if_degraded(written)
 
 
-@click.command(short_help="Delete a secret, so that it can still be restored.")
+@click.command(cls=StrictCommand, short_help="Delete a secret, so that it can still be restored.")
 @commands.as_json
 @click.argument("key")
 @client_options
@@ -237,7 +238,7 @@ def delete(as_json: bool, key: str, connection: ConnectionOptions) -> None:
     _report_change(key, _run_on_key(connection, key, lambda store: store.delete(key)), as_json)
 
 
-@click.command(short_help="Restore a deleted secret.")
+@click.command(cls=StrictCommand, short_help="Restore a deleted secret.")
 @commands.as_json
 @_version_option
 @click.argument("key")
@@ -248,7 +249,7 @@ def undelete(as_json: bool, version: int | None, key: str, connection: Connectio
     _report_change(key, written, as_json)
 
 
-@click.command(short_help="Permanently remove a secret or one of its versions.")
+@click.command(cls=StrictCommand, short_help="Permanently remove a secret or one of its versions.")
 @commands.as_json
 @_version_option
 @click.argument("key")

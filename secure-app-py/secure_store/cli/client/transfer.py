@@ -16,6 +16,7 @@ from secure_store.client import Conflict, Forbidden, Refused, SecureClient, Secu
 from secure_store.client.binary import decode_binary
 from secure_store.core.access.policy import PolicyError, check_key, has_irregular_segment
 from secure_store.vendor.nodekit.cli import terminal
+from secure_store.vendor.nodekit.cli.strict_command import StrictCommand
 from secure_store.vendor.nodekit.config.errors import ConfigError
 from secure_store.vendor.nodekit.formats.json_codec import unquote_json
 
@@ -23,7 +24,7 @@ MAX_TXN_OPS = 1024  # A node rejects a transaction with more operations.
 _OP_INDEX = re.compile(r"ops\[(\d+)\]")
 
 
-@click.command("import", short_help="Write the secrets of a .env or JSON file.")
+@click.command("import", cls=StrictCommand, short_help="Write the secrets of a .env or JSON file.")
 @click.option("--prefix", default="", help="Folder for the keys. Default: the top level.")
 @click.option("--no_overwrite", is_flag=True, help="Fail if one of the keys already has a value.")
 @click.option(
@@ -135,7 +136,9 @@ async def _find_unwritable(store: SecureClient, keys: Sequence[str]) -> int | No
     return None
 
 
-@click.command(short_help="Print the secrets of a folder as a .env or JSON file.")
+@click.command(
+    cls=StrictCommand, short_help="Print the secrets of a folder as a .env or JSON file."
+)
 @click.option("--prefix", default="", help="The folder to export. Default: the whole store.")
 @click.option(
     "--format",

@@ -16,11 +16,12 @@ from secure_store.vendor.nodekit.cli.members.adapter import (
     print_members,
     strip_scheme,
 )
+from secure_store.vendor.nodekit.cli.strict_command import StrictGroup
 
 _STATUS_COLUMNS = ("role", "epoch", "in_step")
 
 
-@click.group(short_help="List the nodes and the witness.")
+@click.group(cls=StrictGroup, short_help="List the nodes and the witness.")
 def members() -> None:
     """List the nodes and the witness."""
 
