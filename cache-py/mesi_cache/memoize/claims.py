@@ -33,6 +33,9 @@ class Claim(msgspec.Struct, frozen=True, omit_defaults=True):
         age_s: The time from the start of the latest rerun, or else of the first run, until this
             value was written. It may be too low, but is never too high.
         reruns: The number of runs that were started because the earlier ones took too long.
+        active_reruns: By the number of each rerun that has not ended, the value of `age_s` up to
+            which it counts as in progress. The rerun extends that time whenever it renews the
+            claim, so the entry of a dead process expires. A worker of 0.8.0 drops this field.
         failures: The number of runs that raised or whose result was too large. A new claim takes
             over the count of a released one, so that a waiting caller cannot miss an increase.
     """
@@ -42,6 +45,19 @@ class Claim(msgspec.Struct, frozen=True, omit_defaults=True):
     age_s: float = 0.0
     reruns: int = 0
     failures: int = 0
+    active_reruns: dict[int, float] = {}
+
+    def count_active_reruns(self, age_s: float) -> int:
+        """Return the number of reruns that are in progress when the claim has that age."""
+        return sum(until_s > age_s for until_s in self.active_reruns.values())
+
+    def with_rerun(self, age_s: float) -> Claim:
+        """Return the claim for a rerun that starts when this claim has that age."""
+        active = {
+            n: until_s - age_s for n, until_s in self.active_reruns.items() if until_s > age_s
+        }
+        active[self.reruns + 1] = CLAIM_TTL_S
+        return replace(self, age_s=0.0, reruns=self.reruns + 1, active_reruns=active)
 
 
 _decode = msgspec.json.Decoder(Claim).decode
@@ -73,9 +89,11 @@ class ClaimWriter:
         self.claim = claim
         self._version = version
         self._started_s = now_s() - claim.age_s  # The time from which `age_s` counts.
+        self._rerun_number = 0  # 0 unless this run is a rerun.
 
     async def acquire(self) -> bool:
         """Store the claim, and return whether this caller was the first to change the key."""
+        self._rerun_number = self.claim.reruns
         return await self._compare_and_set(msgspec.json.encode(self.claim), CLAIM_TTL_S)
 
     async def renew_during(self, work: Callable[[], Awaitable[bytes]]) -> bytes:
@@ -95,7 +113,7 @@ class ClaimWriter:
 
     async def _keep_alive(self) -> None:
         while self.claim.pending:
-            await self._update(lambda: (self._encode_claim(), CLAIM_TTL_S))
+            await self._update(lambda: (self._encode_claim(is_running=True), CLAIM_TTL_S))
             await asyncio.sleep(CLAIM_TTL_S / 3)
 
     async def store(self, result: bytes, ttl_s: float) -> None:
@@ -115,12 +133,19 @@ class ClaimWriter:
                 return msgspec.json.encode(
                     Claim(self.claim.generation, "", failures=failures)
                 ), RELEASED_TTL_S
-            return self._encode_claim(failures=failures), CLAIM_TTL_S
+            return self._encode_claim(is_running=False, failures=failures), CLAIM_TTL_S
 
         await self._update(build)
 
-    def _encode_claim(self, **changes: int) -> bytes:
-        return msgspec.json.encode(replace(self.claim, age_s=now_s() - self._started_s, **changes))
+    def _encode_claim(self, *, is_running: bool, **changes: int) -> bytes:
+        age_s = now_s() - self._started_s
+        active = self.claim.active_reruns.copy()
+        active.pop(self._rerun_number, None)
+        if self._rerun_number and is_running:
+            active[self._rerun_number] = age_s + CLAIM_TTL_S
+        return msgspec.json.encode(
+            replace(self.claim, age_s=age_s, active_reruns=active, **changes)
+        )
 
     async def _update(self, build: Callable[[], tuple[bytes, float]]) -> None:
         """Write the value and TTL that `build` returns, unless the claim is lost or unavailable."""

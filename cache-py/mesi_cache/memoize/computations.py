@@ -13,10 +13,11 @@ A claim expires after `CLAIM_TTL_S` and is renewed while the function runs, so a
 delays the waiting callers by at most that time.
 
 A run may hang, and that cannot be distinguished from a slow run. Once the latest run has taken
-`rerun_after`, doubled for each earlier rerun, a waiting caller therefore starts a *rerun*. It first
-counts the rerun in the claim with compare-and-set, so only one caller in the cluster succeeds. The
-token stays the same, so every run renews the claim, and the first result replaces it. A caller
-starts at most one run. Reruns also resolve a cycle of computations that wait for each other.
+`rerun_after`, doubled for each rerun that is still in progress, a waiting caller therefore starts a
+*rerun*. It first counts the rerun in the claim with compare-and-set, so only one caller in the
+cluster succeeds. The token stays the same, so every run renews the claim, and the first result
+replaces it. A caller starts at most one run. Reruns also resolve a cycle of computations that wait
+for each other.
 
 An exception is not cached, and is raised to the callers of the same client that were waiting for
 the run. The claim counts the failure, and so it does for a result that is too large. Every other
@@ -46,7 +47,6 @@ from itertools import count
 from typing import Any, NamedTuple, Protocol
 
 import msgspec
-from msgspec.structs import replace
 
 from mesi_cache.core.records import Cas
 from mesi_cache.core.step import Found
@@ -200,9 +200,9 @@ class Computations:
     ) -> _Run | None:
         """Start a run if one is needed. Otherwise return None when the key should be read again."""
         if claim.pending and not self._is_orphaned(claim):
-            started_s = self._computation_of(claim).starts_s[claim.reruns]
-            if now_s() >= started_s + _rerun_delay_s(call, claim):
-                claim = replace(claim, age_s=0.0, reruns=claim.reruns + 1)
+            age_s = now_s() - self._computation_of(claim).starts_s[claim.reruns]
+            if age_s >= _rerun_delay_s(call, claim, age_s):
+                claim = claim.with_rerun(age_s)
             elif must_run:
                 writer = ClaimWriter(self.breaker, call.key, claim, version)
                 return self._start_run(call, writer, awaited, is_first_run=False)
@@ -312,10 +312,10 @@ class Computations:
             del self._acquisitions[call.key]
         if claim.reruns:
             log.warning(
-                "%s: running the function again, because its latest run has taken over %g s: if "
+                "%s: running the function again, because an earlier run has taken over %g s: if "
                 "the function is only slow, pass a larger rerun_after to memoize, or None",
                 label_key(call.key),
-                _rerun_delay_s(call, claim) / 2,
+                _rerun_delay_s(call, claim, 0.0) / 2,
             )
         served.append(self._computation_of(claim))
         return self._start_run(call, writer, served, is_first_run=not claim.reruns)
@@ -339,7 +339,7 @@ class Computations:
                 set_result_if_pending(computation.finished_run, run)
 
         for computation in served:
-            computation.overdue_s = now_s() + _rerun_delay_s(call, writer.claim)
+            computation.overdue_s = now_s() + _rerun_delay_s(call, writer.claim, writer.claim.age_s)
         # With `create_task`, an eager task factory could finish the run before `run` is assigned.
         run = asyncio.Task(run_and_close())
         self._runs.add(run)
@@ -374,9 +374,9 @@ def _finished_run(computations: list[_Computation]) -> _Run | None:
     return next((future.result() for future in futures if future.done()), None)
 
 
-def _rerun_delay_s(call: _Call, claim: Claim) -> float:
-    """Return how long the latest run of `claim` may take before the next one starts."""
-    return call.function.rerun_after_s * 2.0**claim.reruns
+def _rerun_delay_s(call: _Call, claim: Claim, age_s: float) -> float:
+    """Return the time from the start of the latest run until the next one, as of `age_s`."""
+    return call.function.rerun_after_s * 2.0 ** claim.count_active_reruns(age_s)
 
 
 def _needs_renewal(generation: Found, ttl_ms: int) -> bool:

@@ -176,9 +176,10 @@ class Memoizer(ABC):
 
         A run continues if its caller is canceled or its client is closed. If it has not ended
         after `rerun_after`, one waiting caller in the whole cluster starts another run and logs a
-        warning. Each further run waits twice as long, so by default runs start after 30 s, 90 s,
-        210 s and so on. A caller starts at most one run. The first result is cached and returned to
-        all callers, except that a blocking caller cannot leave its own run.
+        warning. Each such run doubles the wait while it is in progress. By default, runs that hang
+        thus start after 30 s, 90 s, 210 s and so on, and runs that fail every 30 s. A caller starts
+        at most one run. The first result is cached and returned to all callers, except that a
+        blocking caller cannot leave its own run.
 
         If a run raises or its result is too large, the callers that share its client receive that
         exception or result. Every other client with waiting callers then runs the function once.

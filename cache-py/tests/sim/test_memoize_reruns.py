@@ -5,6 +5,7 @@ import math
 from collections.abc import Callable
 from contextlib import suppress
 from datetime import timedelta
+from itertools import cycle
 from typing import Any
 
 import pytest
@@ -214,6 +215,44 @@ def test_failed_rerun_leaves_the_first_run_its_claim(run):
         assert (await call_all(functions)).count("slow") == 1
         assert await call_all(functions) == ["slow"] * 4
         assert source.starts_s == about([0, 30, 31, 31])
+
+    run(script)
+
+
+async def call_until_result(source, functions, expected) -> None:
+    """Start a call every 0.25 s, as a web server would, until one of them returns `expected`."""
+    calls, rotation = [], cycle(functions)
+    while not any(call.done() and call.result() == [expected] for call in calls):
+        assert source.now_s() < 60
+        calls.append(call_all([next(rotation)]))
+        await asyncio.sleep(0.25)
+
+
+@pytest.mark.parametrize("client_count", [1, 3])
+@pytest.mark.parametrize("failure", [ConnectionError(), "x" * 1_100_000], ids=["error", "large"])
+def test_reruns_that_have_ended_do_not_lengthen_the_delay(run, client_count, failure):
+    async def script(cluster):
+        source = Source(HANG, 0, outcome=lambda _: failure if source.now_s() < 11 else "works")
+        await call_until_result(
+            source, source.clients(cluster, client_count, rerun_after=0.7), "works"
+        )
+        assert source.now_s() < 11 + 0.7 + LATENCY_S
+
+    run(script)
+
+
+def test_rerun_of_a_dead_process_does_not_lengthen_the_delay(run):
+    async def script(cluster):
+        source = Source(HANG)
+        first, *others = source.clients(cluster, 5)
+        await call_briefly(first)
+        for number, function in enumerate(others, 2):
+            process = cluster.loop.process(f"worker{number}")
+            process.spawn(function())
+            while len(source.starts_s) < number:  # noqa: ASYNC110 - virtual time
+                await asyncio.sleep(0.1)
+            process.kill()
+        assert source.starts_s == about([0, 30, 60, 90, 120])
 
     run(script)
 
