@@ -2,7 +2,7 @@
 
 import os
 from abc import ABC, abstractmethod
-from collections.abc import Mapping, Sequence
+from collections.abc import Collection, Mapping, Sequence
 from typing import Any
 from urllib.parse import quote
 
@@ -48,7 +48,13 @@ class CredentialMethods(ABC):
 
     @abstractmethod
     async def _mutate(
-        self, method: str, path: str, body: Any, *, repeatable: bool = True
+        self,
+        method: str,
+        path: str,
+        body: Any,
+        *,
+        keys: Collection[str] = (),
+        repeatable: bool = True,
     ) -> NodeResponse: ...
 
     # The client's own token
@@ -134,7 +140,8 @@ class CredentialMethods(ABC):
         """Extend the lifetime of the client's token, as far as its limits allow.
 
         After `login_jwt`, this renews the token that `login_jwt` returned, even if the client has
-        since replaced that token for its other calls.
+        since replaced that token for its other calls. The request is not retried if its outcome is
+        unknown, because a late copy would undo a later renewal.
 
         Args:
             ttl: The new lifetime from now, in seconds or as a `timedelta`. The default is the
@@ -148,7 +155,7 @@ class CredentialMethods(ABC):
             Refused: The token is not renewable.
         """
         body = _encode_body(**_durations(ttl=ttl))
-        response = await self._mutate("POST", "/tokens/self/renew", body)
+        response = await self._mutate("POST", "/tokens/self/renew", body, repeatable=False)
         expires_ms: int | None = response.body["expires_ms"]
         return expires_ms
 
@@ -237,6 +244,9 @@ class CredentialMethods(ABC):
     ) -> dict[str, Any]:
         """Create an AppRole, or replace its settings. Durations are seconds or a `timedelta`.
 
+        The request is not retried if its outcome is unknown, because a late copy would undo later
+        changes.
+
         Args:
             name: The name of the AppRole.
             roles: The roles of its tokens. They must not grant more than the client's token has.
@@ -262,7 +272,7 @@ class CredentialMethods(ABC):
             secret_id_uses=secret_id_uses,
             **durations,
         )
-        return (await self._mutate("PUT", _approle_path(name), body)).body
+        return (await self._mutate("PUT", _approle_path(name), body, repeatable=False)).body
 
     async def approle(self, name: str) -> dict[str, Any]:
         """Read an AppRole.
@@ -299,7 +309,8 @@ class CredentialMethods(ABC):
         Raises:
             NotFound: The AppRole does not exist.
         """
-        return Written(None, (await self._mutate("DELETE", _approle_path(name), None)).degraded)
+        path = _approle_path(name)
+        return Written(None, (await self._mutate("DELETE", path, None, keys=(path,))).degraded)
 
     async def create_secret_id(
         self, name: str, *, ttl: Duration | None = None, uses: int | None = None

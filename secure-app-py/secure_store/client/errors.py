@@ -4,6 +4,8 @@ from typing import Any
 
 from secure_store.vendor.nodekit.client.errors import PicklableError
 
+MAY_STILL_RUN = " (the request may have taken effect, or may still do so)"
+
 
 class SecureError(PicklableError):
     """Base class of all client errors."""
@@ -16,12 +18,13 @@ class Refused(SecureError):
         status: The HTTP status.
         body: The decoded response body.
         definite: False if an earlier attempt of the same write received no response. That attempt
-            may have taken effect, or may still do so.
+            may have taken effect, or may still do so. It is True for `NotFound` and `Conflict`.
     """
 
     def __init__(self, status: int, body: dict[str, Any], *, definite: bool = True) -> None:
         parts = (status, body.get("error", "refused"), body.get("field"), body.get("detail"))
-        super().__init__(": ".join(str(part) for part in parts if part))
+        message = ": ".join(str(part) for part in parts if part)
+        super().__init__(message if definite else message + MAY_STILL_RUN)
         self.status = status
         self.body = body
         self.definite = definite

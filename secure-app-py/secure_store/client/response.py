@@ -6,11 +6,13 @@ from typing import Any, NoReturn
 import msgspec
 
 from secure_store.client.errors import (
+    MAY_STILL_RUN,
     Conflict,
     Forbidden,
     NotFound,
     Refused,
     Unauthenticated,
+    Unavailable,
     WrongService,
 )
 from secure_store.vendor.nodekit.client.messages import Response
@@ -74,13 +76,19 @@ def is_throttled_token(response: Response) -> bool:
 
 
 def raise_for_status(response: Response, *, is_read: bool) -> None:
-    """Raise the matching subclass of `Refused` if the response is an error."""
+    """Raise the matching subclass of `SecureError` if the response is an error."""
     if response.status < 400:
         return
     fields = response.fields()
     is_rejection = "error" in fields and response.status not in (500, 502, 504)
     definite = is_read or (response.definite and bool(fields.get("definite", is_rejection)))
     error_class = _ERROR_CLASSES.get(response.status, Refused)
+    if error_class in (NotFound, Conflict) and not definite:
+        # The nodes do not remember a request that has changed nothing, so a delayed attempt is
+        # executed again, and may then find the key or the version.
+        reason = f"a retry was rejected with {fields.get('error', response.status)!r}"
+        message = f"{reason}, but an earlier attempt got no response{MAY_STILL_RUN}"
+        raise Unavailable(message, definite=False)
     if is_throttled_token(response):
         error_class = Unauthenticated
     raise error_class(response.status, fields, definite=definite)

@@ -5,7 +5,15 @@ import os
 import ssl
 import weakref
 from collections import Counter
-from collections.abc import AsyncIterator, Callable, Coroutine, Iterable, Mapping, Sequence
+from collections.abc import (
+    AsyncIterator,
+    Callable,
+    Collection,
+    Coroutine,
+    Iterable,
+    Mapping,
+    Sequence,
+)
 from types import TracebackType
 from typing import Any, Self, get_args
 from urllib.parse import quote
@@ -41,14 +49,16 @@ class SecureClient(CredentialMethods, AsyncOnly):
     The client finds the primary and follows it after a failover. If it cannot reach the primary, it
     has the replica forward its requests. Each write carries an idempotency key, so it can be
     retried until its outcome is known and takes effect only once. An idempotency key is valid only
-    with the same token, so use `expected_version` to repeat a write across logins. Calls that
-    create a token or a secret ID are not retried if their outcome is unknown, except for logins.
+    with the same token, so use `expected_version` to repeat a write across logins. The nodes
+    cannot recognize a retry of `put_approle`, `adopt_tokens`, `renew_self`, or a call that creates
+    a token or a secret ID. Except for logins, these are not retried if their outcome is unknown.
 
     The token is sent only to nodes whose certificate has been verified. It never appears in logs,
     errors or `repr`.
 
     Close the client with `close` or `async with`. A write that is in flight when the client closes
-    or the caller is canceled may still take effect.
+    or the caller is canceled may still take effect, but not after this client's next successful
+    write of the same key. secure-app-py/docs/python.md lists the exceptions.
 
     Every request may raise `Unauthenticated`, `Forbidden`, `Unavailable` or `Untrusted`.
     """
@@ -235,7 +245,7 @@ class SecureClient(CredentialMethods, AsyncOnly):
         ttl_ms = merge_milliseconds("ttl", ttl, ttl_ms)
         body = _encode_fields(key=key, expected_version=expected_version, ttl_ms=ttl_ms)
         body["value"] = msgspec.Raw(to_json(value, "value", exact=exact))
-        return await self._write("/set", body, idempotency_key)
+        return await self._write("/set", key, body, idempotency_key)
 
     async def get_bytes(self, key: str, *, version: int | None = None) -> Entry:
         """Read a binary value, which `set_bytes` or `secure-store set --binary` has stored.
@@ -307,7 +317,7 @@ class SecureClient(CredentialMethods, AsyncOnly):
             NotFound: The key has no value.
         """
         body = _encode_fields(key=key, expected_version=expected_version)
-        return await self._write("/delete", body, idempotency_key)
+        return await self._write("/delete", key, body, idempotency_key)
 
     async def undelete(
         self, key: str, *, version: int | None = None, idempotency_key: str | None = None
@@ -327,7 +337,7 @@ class SecureClient(CredentialMethods, AsyncOnly):
             NotFound: The version does not exist or is not soft-deleted.
         """
         return await self._write(
-            "/undelete", _encode_fields(key=key, version=version), idempotency_key
+            "/undelete", key, _encode_fields(key=key, version=version), idempotency_key
         )
 
     async def destroy(
@@ -348,7 +358,7 @@ class SecureClient(CredentialMethods, AsyncOnly):
             NotFound: The key or version does not exist.
         """
         return await self._write(
-            "/destroy", _encode_fields(key=key, version=version), idempotency_key
+            "/destroy", key, _encode_fields(key=key, version=version), idempotency_key
         )
 
     async def txn(
@@ -379,7 +389,10 @@ class SecureClient(CredentialMethods, AsyncOnly):
             "ops": [_encode_op(op, f"ops[{index}]", exact=exact) for index, op in enumerate(rows)]
         }
         await self._start_watches()
-        response = await self._mutate("POST", "/txn", body, idempotency_key=idempotency_key)
+        keys = [str(op.get("key")) for op in rows if op.get("op") != "check"]
+        response = await self._mutate(
+            "POST", "/txn", body, keys=keys, idempotency_key=idempotency_key
+        )
         versions: Versions = response.body["versions"]
         return versions
 
@@ -541,7 +554,8 @@ class SecureClient(CredentialMethods, AsyncOnly):
         """Adopt the tokens, AppRoles, secret IDs, JWT roles and mounts of another static token.
 
         They then no longer depend on that token, so it can be retired. The client's own token must
-        be a static token that is allowed to create all of them. If the call fails, repeat it.
+        be a static token that is allowed to create all of them. The request is not retried if its
+        outcome is unknown. If the call fails, some entries may remain, so repeat it.
 
         Args:
             accessor: The name of the other static token, such as `file:ops`.
@@ -557,7 +571,7 @@ class SecureClient(CredentialMethods, AsyncOnly):
         tokens = approles = jwt_entries = 0
         limits: set[str] = set()
         while True:
-            response = await self._mutate("POST", "/tokens/adopt", body)
+            response = await self._mutate("POST", "/tokens/adopt", body, repeatable=False)
             tokens += response.body["tokens"]
             approles += response.body["approles"]
             jwt_entries += response.body.get("jwt_entries", 0)
@@ -612,7 +626,9 @@ class SecureClient(CredentialMethods, AsyncOnly):
         """
         body = {"rules": _to_rows(rules, "rules")}
         path = f"/policies/{quote(role, safe='')}"
-        response = await self._mutate("PUT", path, body, idempotency_key=idempotency_key)
+        response = await self._mutate(
+            "PUT", path, body, keys=(path,), idempotency_key=idempotency_key
+        )
         return Written(None, response.degraded, tuple(response.body.get("warnings", ())))
 
     async def delete_policy(self, role: str, *, idempotency_key: str | None = None) -> Written:
@@ -633,7 +649,9 @@ class SecureClient(CredentialMethods, AsyncOnly):
             Conflict: The deletion would remove the client's own access to policies.
         """
         path = f"/policies/{quote(role, safe='')}"
-        response = await self._mutate("DELETE", path, {}, idempotency_key=idempotency_key)
+        response = await self._mutate(
+            "DELETE", path, {}, keys=(path,), idempotency_key=idempotency_key
+        )
         return Written(None, response.degraded, tuple(response.body.get("warnings", ())))
 
     async def check_policy(self, role: str, verb: str, key: str) -> dict[str, Any]:
@@ -694,9 +712,13 @@ class SecureClient(CredentialMethods, AsyncOnly):
 
     # Sending
 
-    async def _write(self, path: str, body: dict[str, Any], idempotency_key: str | None) -> Written:
+    async def _write(
+        self, path: str, key: str, body: dict[str, Any], idempotency_key: str | None
+    ) -> Written:
         await self._start_watches()
-        response = await self._mutate("POST", path, body, idempotency_key=idempotency_key)
+        response = await self._mutate(
+            "POST", path, body, keys=(str(key),), idempotency_key=idempotency_key
+        )
         return Written(response.version, response.degraded)
 
     async def _read(
@@ -714,13 +736,26 @@ class SecureClient(CredentialMethods, AsyncOnly):
         path: str,
         body: Any,
         *,
+        keys: Collection[str] = (),
         repeatable: bool = True,
         idempotency_key: str | None = None,
     ) -> NodeResponse:
-        """Send a write. Unless it is `repeatable`, it is not retried after an unknown outcome."""
+        """Send a write.
+
+        Args:
+            method: The HTTP method.
+            path: The request path.
+            body: The request body, which is encoded as JSON.
+            keys: What the write changes, if a later write can change that again. A policy or an
+                AppRole is named by its path.
+            repeatable: Whether to retry after an unknown outcome. This must be false for a route
+                that ignores idempotency keys, because each copy would take effect.
+            idempotency_key: The application's idempotency key.
+        """
+        text = msgspec.json.encode(body)
         if idempotency_key is None and repeatable:
-            return await self._session.write_numbered(method, path, msgspec.json.encode(body))
-        return await self._session.write(method, path, msgspec.json.encode(body), idempotency_key)
+            return await self._session.write_numbered(method, path, text, keys)
+        return await self._session.write(method, path, text, idempotency_key)
 
 
 class _ClosingTransport(AsyncioTransport):

@@ -23,13 +23,20 @@ The rules are:
 import logging
 import math
 import ssl
-from collections.abc import AsyncGenerator, Awaitable, Callable
+from collections.abc import AsyncGenerator, Awaitable, Callable, Collection
 from functools import partial
 from pathlib import Path
 from typing import Literal
 
 from secure_store.client._login import ClientToken, FileLogin, is_failed_login
-from secure_store.client.errors import Refused, SecureError, Unavailable, Untrusted, WrongService
+from secure_store.client._write_order import WriteOrder
+from secure_store.client.errors import (
+    MAY_STILL_RUN,
+    SecureError,
+    Unavailable,
+    Untrusted,
+    WrongService,
+)
 from secure_store.client.models import NewToken
 from secure_store.client.response import NodeResponse, is_throttled_token, raise_for_status
 from secure_store.vendor.nodekit.client import errors
@@ -43,7 +50,6 @@ from secure_store.vendor.nodekit.client.messages import (
     Safety,
     encode_headers,
 )
-from secure_store.vendor.nodekit.client.numbering import RequestNumbering
 from secure_store.vendor.nodekit.client.review import Verdict, not_a_node
 from secure_store.vendor.nodekit.client.review import WrongService as WrongServiceVerdict
 from secure_store.vendor.nodekit.client.settings import Settings
@@ -124,7 +130,7 @@ class Session:
         self._single_nodes: dict[str, NodeGroup] = {}
         self._limits = limits_for(timeout_s)
         self._read_from = read_from
-        self._numbering = RequestNumbering()
+        self._order = WriteOrder()
         self._reported_pair = ("", "")  # The node that last reported its peer, and that peer.
         # When the primary last reported that its replica is behind, or None if it has caught up.
         self._degraded_at_s: float | None = None
@@ -210,16 +216,12 @@ class Session:
         raise_for_status(response, is_read=False)
         return NodeResponse(response)
 
-    async def write_numbered(self, method: str, path: str, body: bytes) -> NodeResponse:
-        """Send a write whose response the nodes may forget once this call has ended."""
-        request, status = self._numbering.open(), None
-        try:
-            return await self.write(method, path, body, request.key, is_numbered=True)
-        except Refused as e:
-            status = e.status
-            raise
-        finally:
-            request.close(status)
+    async def write_numbered(
+        self, method: str, path: str, body: bytes, keys: Collection[str]
+    ) -> NodeResponse:
+        """Send a write of `keys`, whose response the nodes may forget once this call has ended."""
+        with self._order.number(keys) as idempotency_key:
+            return await self.write(method, path, body, idempotency_key, is_numbered=True)
 
     async def ask(
         self, url: str, method: str, target: str, body: bytes, timeout_s: float
@@ -248,7 +250,8 @@ class Session:
         try:
             return await group.send(request, limits or self._limits)
         except ClientClosedError as e:
-            raise Unavailable(str(e), definite=request.safety is Safety.READ) from None
+            e.definite = request.safety is Safety.READ
+            raise _convert_error(e) from None
         except errors.NodeError as e:
             raise _convert_error(e) from None
 
@@ -417,8 +420,9 @@ def _is_foreign_not_found(response: Response) -> bool:
 def _convert_error(error: errors.NodeError) -> SecureError:
     if isinstance(error, errors.UntrustedError):
         return Untrusted(str(error))
+    message = str(error) if error.definite else f"{error}{MAY_STILL_RUN}"
     if isinstance(error, errors.MisconfiguredError):
         # The general advice for a server without TLS does not apply, because every node uses TLS.
-        message = str(error).replace(". Use an http:// URL", ", so it is not a secure-store node")
+        message = message.replace(". Use an http:// URL", ", so it is not a secure-store node")
         return WrongService(message, definite=error.definite)
-    return Unavailable(str(error), definite=error.definite)
+    return Unavailable(message, definite=error.definite)
