@@ -237,9 +237,8 @@ class _Backend(BaseCache):  # type: ignore[misc]  # Django has no type annotatio
     def clear(self) -> None:
         """Delete all keys in this backend's namespace.
 
-        If a node fails during the call, `ClientCache` repeats the request on another node. A frozen
-        node that resumes can still carry out its copy of the request, which also deletes newer
-        values. At the start of an outage, the call can wait 5 s longer than `timeout`.
+        If a node fails during the call, `ClientCache` cancels the request and repeats it on another
+        node, which needs a cluster with backups. The call can then take longer than `timeout`.
         """
         self._web_cache.clear()
 

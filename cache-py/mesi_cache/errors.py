@@ -1,5 +1,6 @@
 """The exceptions and result types of the Python API."""
 
+from collections.abc import Sequence
 from dataclasses import dataclass
 from typing import Any
 
@@ -41,12 +42,17 @@ class CacheUnavailable(CacheError):
 
     Attributes:
         definite: True if the request had no effect and will not take effect later. If it is False,
-            a write may have been applied.
+            a write may have been applied, in whole or in part, or may still be.
         key: The affected key.
+        failed_keys: The keys of `set_many` or `delete_many` whose change is not confirmed. All
+            others were changed. For other methods, this is empty.
     """
 
+    failed_keys: Sequence[str] = ()
+
     def __init__(self, answer: Unavailable, key: str) -> None:
-        super().__init__(f"{redact_long_key(key)!r}: {answer.reason}")
+        outcome = "" if answer.definite else " (the call may have taken effect, or may still do so)"
+        super().__init__(f"{redact_long_key(key)!r}: {answer.reason}{outcome}")
         self.definite = answer.definite
         self.key = key
 

@@ -109,9 +109,10 @@ class _Backend(BaseCache):
     def clear(self) -> bool:
         """Delete all keys that have this backend's `CACHE_KEY_PREFIX`.
 
-        With the prefix `shop`, that includes the keys of `shop2`, and with an empty prefix it
-        includes Django's, so this method logs a warning. End the prefix with a colon to avoid that.
-        A changed prefix starts with no values.
+        Raises:
+            ValueError: The prefix is empty, or ends with a letter or a digit. Clearing `shop` would
+                also delete the keys of `shop2`, so end the prefix with a colon. A changed prefix
+                starts with no values.
         """
         return self._web_cache.clear() is not None
 

@@ -355,7 +355,7 @@ class CacheOperations(ABC):
             The new versions by key.
 
         Raises:
-            CacheUnavailable: At least one write failed. The others may have been applied.
+            CacheUnavailable: The writes of its `failed_keys` failed. The others were applied.
         """
         ttl_ms = ttl_to_ms(ttl)
         stored_keys = _stored_keys(values)
@@ -365,10 +365,8 @@ class CacheOperations(ABC):
                 for stored_key, key in stored_keys.items()
             ]
         )
-        return {
-            key: outcome_or_raise(response, key).version
-            for key, response in zip(stored_keys.values(), responses, strict=True)
-        }
+        outcomes = _outcomes_or_raise(stored_keys.values(), responses)
+        return {key: outcome.version for key, outcome in outcomes.items()}
 
     async def delete_many(self, keys: Iterable[str]) -> int:
         """Delete several keys, with one round trip to each home. This is not a transaction.
@@ -380,14 +378,12 @@ class CacheOperations(ABC):
             The number of keys that existed.
 
         Raises:
-            CacheUnavailable: At least one delete failed. The others may have been applied.
+            CacheUnavailable: The deletes of its `failed_keys` failed. The others were applied.
         """
         stored_keys = _stored_keys(keys, allow_string=False)
         responses = await self._write_many([(key, Delete()) for key in stored_keys])
-        return sum(
-            outcome_or_raise(response, key).status == "done"
-            for key, response in zip(stored_keys.values(), responses, strict=True)
-        )
+        outcomes = _outcomes_or_raise(stored_keys.values(), responses)
+        return sum(outcome.status == "done" for outcome in outcomes.values())
 
     async def clear(self, prefix: str = "") -> int:
         """Delete all keys, or all keys that start with a prefix.
@@ -398,8 +394,10 @@ class CacheOperations(ABC):
         also deletes matching keys that other applications wrote.
 
         The keys have no single home, so during an outage a client tries again in every call, for up
-        to 5 s longer than its `timeout`. If a node fails while the request is in flight, the client
-        raises instead of repeating it, because a late copy could delete newer values.
+        to 5 s longer than its `timeout`. If a node fails while the request is in flight, a late
+        copy could delete newer values. The client therefore cancels the request, waits 4 s for the
+        deletes that have already started, and repeats it. Without backups, it raises instead. After
+        a call that was canceled, the client's next write of a matching key waits in the same way.
 
         Args:
             prefix: The beginning of the keys to delete, such as the namespace `"user:7:"`. It can
@@ -421,8 +419,9 @@ class CacheOperations(ABC):
         while cursor is not None:
             progress = await self._clear_step(prefix, cursor)
             if isinstance(progress, Unavailable):
+                reason = f"keys may remain, so repeat the call: {progress.reason}"
                 raise CacheUnavailable(
-                    Unavailable(progress.definite and not deleted, progress.reason), prefix
+                    Unavailable(progress.definite and not deleted, reason), prefix
                 )
             deleted, cursor = deleted + progress.deleted, progress.next_cursor
         return deleted
@@ -454,6 +453,26 @@ def _stored_keys(keys: Iterable[str], *, allow_string: bool = True) -> dict[str,
     if isinstance(keys, str) and not allow_string:  # Each character would count as a key.
         raise TypeError(f"keys: expected a list of keys, got the string {keys!r}")
     return {check_key(key): key for key in keys}
+
+
+def _outcomes_or_raise(
+    keys: Iterable[str], responses: Sequence[WriteResponse]
+) -> dict[str, Outcome]:
+    """Return the outcome for each key of a batch, or raise `CacheUnavailable` if any failed."""
+    outcomes, failures = {}, {}
+    for key, response in zip(keys, responses, strict=True):
+        if isinstance(response, Unavailable):
+            failures[key] = response
+        else:
+            outcomes[key] = response.outcome
+    if not failures:
+        return outcomes
+    key = next(iter(failures))
+    is_definite = not outcomes and all(failure.definite for failure in failures.values())
+    reason = f"{len(failures)} of {len(responses)} keys failed: {failures[key].reason}"
+    error = CacheUnavailable(Unavailable(is_definite, reason), key)
+    error.failed_keys = list(failures)
+    raise error
 
 
 def _remaining_ttl(found: Found) -> float | None:

@@ -351,13 +351,14 @@ class WebCache:
 
     @_retries_unsafe_keys
     def rename(self, key: str, new_key: str, ttl: float | None) -> bool:
-        """Move a value. Return False in an ignored outage, and raise KeyError if it is absent."""
+        """Move a value, and return whether that succeeded. Raise KeyError if it is absent."""
         cache_key = self._to_cache_key(key)
 
         def move() -> bool:
             if (value := self._get(cache_key, _ABSENT)) is _ABSENT:
                 raise KeyError(key)
-            self.set(new_key, value, ttl)
+            if not self.set(new_key, value, ttl):
+                return False
             self.cache.delete(cache_key)
             return True
 
@@ -368,14 +369,17 @@ class WebCache:
 
         Returns:
             The number of deleted keys, or None in an ignored outage.
+
+        Raises:
+            ValueError: `prefix` is empty, and the namespace may be the beginning of another one.
         """
         if not prefix and (not self._namespace or self._namespace[-1].isalnum()):
             # Appending a separator here would hide the stored values, and during a deployment the
             # old and the new workers would not see each other's writes.
-            log.warning(
-                "clearing every key that starts with %r, including those of other applications: "
-                "end CACHE_KEY_PREFIX with a colon, or set the namespace option",
-                self._namespace,
+            raise ValueError(
+                f"cannot clear the keys that start with {self._namespace!r}, because they can "
+                "include those of other applications: end CACHE_KEY_PREFIX with a colon, or set "
+                "the namespace option to a name"
             )
         return self._attempt(
             None, lambda: self.cache.clear(self._to_cache_key(prefix)), None, is_delete=True

@@ -2,9 +2,14 @@
 
 They use the operations of the coherence protocol, and so inherit its guarantees. The exception is
 `node/bulk_delete.py`, a shortcut for keys that are not cached.
+
+A step of `clear` cannot label each of its deletes, because its client does not know the keys and so
+could not cancel them. The client cancels the write of one absent key instead, whose name is the
+step's write ID. The step deletes that key before any other, and stops if the delete is rejected.
 """
 
 import asyncio
+import math
 
 from mesi_cache.api.service import KeyPage, Service
 from mesi_cache.core.records import Cas, Delete, Outcome, WriteId
@@ -15,6 +20,9 @@ from mesi_cache.operations import ClearProgress
 RESPONSE_TIMEOUT_S = 4.8  # Every request gets a response within 5 s.
 CLEAR_STEP_S = 2.0  # A step of `clear` starts no further deletes after this time.
 CLEAR_RETRY_S = 0.1
+CANCEL_CHECK_S = (
+    1.0  # A step starts deletes only this long after it has checked for a cancellation.
+)
 DELETE_CHUNK_SIZE = 250  # Small enough that other requests wait only a few milliseconds.
 
 
@@ -40,13 +48,15 @@ async def touch(
         return Unavailable(False, "The key's home is not responding, or the key keeps changing")
 
 
-async def clear_step(service: Service, prefix: str, cursor: str) -> ClearProgress | Unavailable:
+async def clear_step(
+    service: Service, prefix: str, cursor: str, write_id: WriteId | None = None
+) -> ClearProgress | Unavailable:
     """Delete keys that start with `prefix` for about `CLEAR_STEP_S`, beginning at `cursor`.
 
     Raises:
         ListingUnsupportedError: The backing store cannot list its keys.
     """
-    step = _ClearStep(service, prefix, cursor)
+    step = _ClearStep(service, prefix, cursor, write_id)
     reason = "The homes of the keys are not responding"
     try:
         async with asyncio.timeout(RESPONSE_TIMEOUT_S):
@@ -66,9 +76,13 @@ async def clear_step(service: Service, prefix: str, cursor: str) -> ClearProgres
 class _ClearStep:
     """The state of one step of `clear`."""
 
-    def __init__(self, service: Service, prefix: str, cursor: str) -> None:
+    def __init__(
+        self, service: Service, prefix: str, cursor: str, write_id: WriteId | None
+    ) -> None:
         self._service = service
         self._prefix = prefix
+        self._write_id = write_id
+        self._check_at_s = -math.inf  # When the next check for a cancellation is due.
         self._stop_at_s = asyncio.get_running_loop().time() + CLEAR_STEP_S
         self.cursor = cursor  # Of the first page that may still have keys.
         self.deleted = 0
@@ -78,12 +92,16 @@ class _ClearStep:
         """Delete keys until none is left, the time is up, or an operation fails."""
         service, loop = self._service, asyncio.get_running_loop()
         while isinstance(page := await service.list_keys(self._prefix, self.cursor), KeyPage):
+            if page.keys and (failure := await self._check_canceled()):
+                return failure
             count, keys, is_exact = await service.delete_uncached(page)
             self.deleted += count
             self.may_have_deleted |= not is_exact
             for start in range(0, len(keys), DELETE_CHUNK_SIZE):
                 if start and loop.time() >= self._stop_at_s:
                     return ClearProgress(self.deleted, self.cursor)  # The next step lists the rest.
+                if failure := await self._check_canceled():
+                    return failure
                 count, failure = await _delete(service, keys[start : start + DELETE_CHUNK_SIZE])
                 self.deleted += count
                 if failure is not None:
@@ -92,6 +110,17 @@ class _ClearStep:
                 return ClearProgress(self.deleted, page.next_cursor)
             self.cursor = page.next_cursor
         return page
+
+    async def _check_canceled(self) -> Unavailable | None:
+        """Return a failure unless a recent check has shown that the step is not canceled."""
+        write_id, loop = self._write_id, asyncio.get_running_loop()
+        while write_id is not None and loop.time() >= self._check_at_s:
+            started_s, key = loop.time(), f"{write_id.session}-{write_id.number}"
+            response = await self._service.change(key, Delete(), None, write_id)
+            if isinstance(response, Unavailable):
+                return Unavailable(True, response.reason)
+            self._check_at_s = started_s + CANCEL_CHECK_S
+        return None
 
 
 async def _delete(service: Service, keys: list[str]) -> tuple[int, Unavailable | None]:

@@ -225,13 +225,16 @@ def _batch_routes(handlers: Handlers) -> tuple[Route, ...]:
             "1. Choose a random session name of 16 to 32 letters or digits. A session can have "
             "only one request in flight.\n"
             "2. Add `?write_id=SESSION-NUMBER` to each write, with a number that increases. Every "
-            "`POST` route that changes keys accepts it, except for `/clear`.\n"
+            "`POST` route that changes keys accepts it.\n"
             '3. If there is no response, or a 503 with `"definite":false`, send this request to '
             "any node within five minutes, and before the session's next write. Pass the "
             "`write_id`, and the write's `keys` in their original order.\n"
             "4. Check the `status` of each result. `applied` comes with the write's `version`, and "
             "with the `value` of an increment. `canceled` means that the write has not changed the "
             "key and never will, so you can send it again with the next number.\n\n"
+            "For `/clear`, pass the `write_id` as the only key, and then wait 4 s for the deletes "
+            "that have already started. For `/clear` and for a write with an `Idempotency-Key`, "
+            "`canceled` means only that the request has no further effect.\n\n"
             "A node remembers the latest write of 100,000 sessions, where each key of a batch "
             "counts. If it has had to forget a write of the last ten minutes, it responds with 503 "
             "instead of `canceled`, and the outcome stays unknown.",
@@ -251,6 +254,7 @@ def _batch_routes(handlers: Handlers) -> tuple[Route, ...]:
             "write",
             description="Deletes matching keys for about two seconds. After the final 200, no node "
             "serves a matching value that was written before the first request.",
+            query=schemas.WriteQuery,
             body=schemas.Clear,
             response_types=(responses.ClearResponse,),
             responses={

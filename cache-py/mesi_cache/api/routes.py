@@ -22,6 +22,7 @@ from mesi_cache.api.responses import batch_item, read_body, response_body, unava
 from mesi_cache.api.schemas import check_key, decode_json, queried_write_id
 from mesi_cache.api.service import Service
 from mesi_cache.clock import now_ms
+from mesi_cache.core.directory.write_sessions import FORGOTTEN_REASON
 from mesi_cache.core.records import Delete, Operation, Write
 from mesi_cache.core.step import Found, Response, Unavailable
 from mesi_cache.core.stored_form import (
@@ -194,9 +195,6 @@ class Handlers:
         self, request: Request, key: str, operation: Operation, idempotency_key: str | None
     ) -> None:
         write_id = queried_write_id(request.target)
-        if write_id is not None and idempotency_key is not None:
-            detail = "Send either write_id or an Idempotency-Key"
-            raise ApiError(400, "Invalid field", field="write_id", detail=detail)
         response = await self._service.change(
             self._to_stored_key(key), operation, idempotency_key, write_id
         )
@@ -301,11 +299,14 @@ class Handlers:
         cancels = await self._service.cancel_writes([shorten_key(key) for key in keys], write_ids)
         if cancels is None:
             raise ApiError(409, "Cannot cancel writes", detail="The cluster keeps no backups")
-        results = []
+        results, failures = [], []
         for key, response in zip(keys, cancels, strict=True):
             if isinstance(response, Unavailable):
-                raise unavailable(response, key)
-            results.append(responses.cancel_result(key, response.outcome))
+                failures.append((response, key))
+            else:
+                results.append(responses.cancel_result(key, response.outcome))
+        if failures:  # From `FORGOTTEN_REASON`, a client concludes that no key can still change.
+            raise unavailable(*min(failures, key=lambda each: each[0].reason == FORGOTTEN_REASON))
         request.respond(msgspec.json.encode(responses.CancelResponse(results)))
 
     async def clear(self, request: Request) -> None:
@@ -313,7 +314,9 @@ class Handlers:
         body = decode_json(request.body, _clear_decoder)
         prefix = check_key(body.prefix, "prefix", MAX_PREFIX_BYTES)
         try:
-            progress = await compound.clear_step(self._service, prefix, body.cursor)
+            progress = await compound.clear_step(
+                self._service, prefix, body.cursor, queried_write_id(request.target)
+            )
         except ListingUnsupportedError as e:
             raise ApiError(501, "Cannot list keys", detail=str(e)) from None
         if isinstance(progress, Unavailable):

@@ -12,7 +12,6 @@ from mesi_cache.memoize import circuit_breaker
 from mesi_cache.memoize.names import NameRegistry
 from mesi_cache.operations import CacheOperations
 from mesi_cache.validation import check_key
-from mesi_cache.vendor.nodekit.client.messages import Safety
 from mesi_cache.vendor.nodekit.client.runtime.blocking import Blocking, signature_of
 from mesi_cache.vendor.nodekit.client.settings import SharedUrls
 from mesi_cache.vendor.nodekit.client.transport.socket_transport import SocketTransport, run_inline
@@ -45,7 +44,8 @@ class CacheClient(BlockingCache, Blocking[client.CacheClient]):
     """A blocking client for a running cache cluster.
 
     The client retries a failed request on the other nodes until `timeout`, and never applies a
-    write twice. Every method can raise `CacheUnavailable` if no node can serve the request.
+    write twice. Every method can raise `CacheUnavailable` if no node can serve the request. With
+    backups, a write that has timed out or was interrupted never replaces the client's later ones.
 
     Threads and greenlets may share the client. Requests use plain sockets in the calling thread. A
     background thread is started only for the copies of `capacity`, and for a memoized function that
@@ -109,11 +109,5 @@ class CacheClient(BlockingCache, Blocking[client.CacheClient]):
         return self._socket_client._cluster.router.home(check_key(key))
 
     def _configure_for_web_backend(self, *, waits_for_restart: bool) -> None:
-        """Make `clear` fail over, and set whether calls wait while all nodes refuse connections.
-
-        For a web cache, a late duplicate of `/clear` only causes misses, whereas a skipped request
-        causes stale reads. It is therefore repeated like a read, which happens only after a node
-        has failed. An idempotent request would also be resent to a node that is still working.
-        """
-        self._socket_client._clear_safety = Safety.READ
+        """Set whether calls wait while all nodes refuse connections."""
         self._socket_client._cluster.waits_for_restart = waits_for_restart

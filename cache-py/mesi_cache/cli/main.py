@@ -2,6 +2,7 @@
 
 import asyncio
 import secrets
+import shlex
 import sys
 from collections.abc import Awaitable, Callable
 from typing import Any, BinaryIO
@@ -243,7 +244,8 @@ def _run_with_client[T](
     try:
         return asyncio.run(run())
     except CacheUnavailable as e:
-        commands.fail(f"no node is available: {e}", commands.EXIT_UNAVAILABLE)
+        left = f". These keys may remain: {shlex.join(e.failed_keys)}" if e.failed_keys else ""
+        commands.fail(f"no node is available: {e}{left}", commands.EXIT_UNAVAILABLE)
     except (Untrusted, WrongService) as e:
         commands.fail(commands.describe_misconfiguration(e), commands.EXIT_UNAVAILABLE)
     except (CacheError, ValueError) as e:

@@ -7,17 +7,31 @@ outage thus costs one wait rather than one wait per call.
 
 A write whose outcome is unknown is canceled through another node. That reveals whether the write
 was applied, and if it was not, ensures that it never will be. Only then is it sent again.
+
+If the call ends before that, because it is canceled or times out, the write stays *unresolved*. A
+later write to one of its keys cancels it first, and fails if that is impossible. A cluster without
+backups cannot cancel writes at all, so there the later write proceeds.
 """
 
+import math
 import time
 from collections.abc import Iterator, Mapping, Sequence
+from itertools import chain
 from typing import NamedTuple
 
 from msgspec.structs import replace
 
-from mesi_cache.client.protocol import APPLIED, RESPONSE_FULL, Row, cancel_request, parse_response
+from mesi_cache.client.protocol import (
+    APPLIED,
+    CANNOT_CANCEL,
+    RESPONSE_FULL,
+    Row,
+    cancel_request,
+    parse_response,
+)
 from mesi_cache.client.routing import SLOW_RESPONSE_S, HomeRouter
-from mesi_cache.client.write_ids import release_session, take_session
+from mesi_cache.client.write_ids import CLEAR_KEY, LabeledWrite
+from mesi_cache.core.directory.write_sessions import FORGOTTEN_REASON
 from mesi_cache.core.stored_form import is_safe_path
 from mesi_cache.errors import CacheError, Untrusted, WrongService
 from mesi_cache.validation import MAX_BATCH
@@ -28,11 +42,17 @@ from mesi_cache.vendor.nodekit.client.messages import Request, Response, Safety
 from mesi_cache.vendor.nodekit.client.nodes import Health
 from mesi_cache.vendor.nodekit.client.settings import Settings
 from mesi_cache.vendor.nodekit.client.transport.transport import Transport
+from mesi_cache.vendor.nodekit.client.unresolved import UnresolvedWrites
 
 BATCH_BYTES = 1 << 19  # Half of a node's default --max_body_bytes.
 RETRY_S = 0.1
 CANCEL_WINDOW_S = 300.0  # Half of the time for which the nodes remember a session's latest write.
+CLEAR_STEP_TIMEOUT_S = 5.0  # A node responds to one `/clear` request within this time.
+# A node starts deletes for up to a second after its `/clear` was canceled (`api/compound.py`), and
+# a failover can delay them by another three.
+CLEAR_DRAIN_S = 4.0
 _NO_NODE_RESPONDS = Row(definite=True, reason="no node is responding")
+_EARLIER_WRITE = "Not sent, because an earlier write may still run and replace it"
 _WRONG_KEY = Row(definite=False, reason="received the response for another key")
 
 
@@ -70,9 +90,10 @@ class Cluster:
         self._limits = replace(limits_for(timeout_s), retry_unreachable=False)
         self._timeout_s = self._limits.timeout_s
         self._down_homes: set[str] = set()
+        self._unresolved = UnresolvedWrites[LabeledWrite]()
 
     async def send(self, key: str, request: Request, fail_after_s: float | None = None) -> Row:
-        """Send a read or an idempotent write of `key`, first to the key's home."""
+        """Send a read of `key`, first to the key's home."""
         is_usual = fail_after_s is None and not self._down_homes
         limits = self._limits if is_usual else self._choose_limits(key, fail_after_s)
         row = await self._send_to_home(key, request, limits)
@@ -80,29 +101,65 @@ class Cluster:
             self._down_homes.add(self.router.home(key))
         return row
 
-    async def send_write(self, key: str, path: str, body: bytes) -> Row:
-        """Send a write of `key` that has no idempotency key, and apply it at most once."""
-        session, deadline_s = take_session(), self._now() + self._timeout_s
+    async def send_write(self, key: str, path: str, body: bytes, headers: bytes = b"") -> Row:
+        """Send a write of `key`, and apply it at most once. `headers` has its idempotency key."""
+        keys, deadline_s = (key,), self._now() + self._timeout_s
         limits = self._choose_limits(key, None) if self._down_homes else self._limits
-        pause_s = 0.0
+        if earlier := self._find_unresolved(keys):
+            if failure := await self._resolve(earlier, deadline_s):
+                self._down_homes.add(self.router.home(key))
+                return failure
+            limits = self._shorten(limits, deadline_s)
+        safety, pause_s = Safety.IDEMPOTENT if headers else Safety.ONCE, 0.0
         while True:
-            write_id, sent_at = session.next_id(), time.time()
-            request = Request("POST", f"{path}?write_id={write_id}", Safety.ONCE, body)
-            request.is_cancelable = self.router.can_cancel
-            row = await self._send_to_home(key, request, limits)
-            if row.definite is not False:
-                break
-            row = (await self._cancel(write_id, {key: row}, sent_at, deadline_s))[key]
+            with LabeledWrite(self._unresolved, keys) as write:
+                request, sent_at = Request("POST", path, safety, body, headers), time.time()
+                row = await self._send_to_home(key, self._label(request, write), limits)
+                if row.field == "write_id":  # A node of 0.8.0 rejects it beside an idempotency key.
+                    request.target = path
+                    row = await self._send_to_home(key, request, limits)
+                write.may_run = row.definite is False
+                if headers or not write.may_run:  # An idempotent request has been repeated already.
+                    break
+                row = (await self._find_outcomes(write, {key: row}, sent_at, deadline_s))[key]
             remaining_s = deadline_s - self._now() - pause_s
             if not row.definite or remaining_s <= 0:
                 break
             await self.group.sleep(pause_s)
             limits, pause_s = Limits(remaining_s), RETRY_S
-        if row.definite is not False:
-            release_session(session)
         if row.definite is not None:
             self._down_homes.add(self.router.home(key))
+        elif earlier := self._find_unresolved(keys):
+            # After `task.cancel()`, the canceled call may have ended only during this one.
+            await self._resolve(earlier, deadline_s)
         return row
+
+    async def send_clear(self, prefix: str, body: bytes) -> Row:
+        """Send one step of `clear`. If its outcome is unknown, cancel it and send it again."""
+        deadline_s = self._now() + self._timeout_s + CLEAR_STEP_TIMEOUT_S
+        keys = chain.from_iterable(self._unresolved.keys.copy().values())
+        earlier = self._unresolved.find(key for key in keys if key.startswith(prefix))
+        if failure := await self._resolve(earlier, deadline_s):
+            return failure
+        is_repeated = False
+        while True:
+            with LabeledWrite(self._unresolved, prefix=prefix) as write:
+                request = Request("POST", "/clear", Safety.ONCE, body, wait_s=CLEAR_STEP_TIMEOUT_S)
+                row, _ = await self._deliver(self._label(request, write), self._limits)
+                write.may_run = row.definite is False
+            if not write.may_run:
+                break
+            await self._cancel(write, deadline_s)
+            if write.drained_s is None:
+                return row
+            await self._resolve([write], math.inf)
+            is_repeated = True
+        return replace(row, definite=False) if is_repeated and row.definite else row
+
+    def _label(self, request: Request, write: LabeledWrite) -> Request:
+        request.target += f"?write_id={write.id}"
+        request.is_cancelable, request.on_send = self.router.can_cancel, write.mark_sent
+        return request
 
     async def _send_to_home(self, key: str, request: Request, limits: Limits | None) -> Row:
         if limits is None:
@@ -124,13 +181,13 @@ class Cluster:
         row = parse_response(request, response)
         return row if row.key == key or not row.key else _WRONG_KEY
 
-    async def _cancel(
-        self, write_id: str, rows: dict[str, Row], sent_at: float, deadline_s: float
+    async def _find_outcomes(
+        self, write: LabeledWrite, rows: dict[str, Row], sent_at: float, deadline_s: float
     ) -> dict[str, Row]:
-        """Try to determine the outcomes that a write request has left unknown.
+        """Cancel a request, to determine the outcomes that it has left unknown.
 
         Args:
-            write_id: The ID of the request.
+            write: The request.
             rows: The result of each key of the request, in order.
             sent_at: The wall-clock time at which the request was sent.
             deadline_s: When to give up, on the transport's clock.
@@ -139,18 +196,9 @@ class Cluster:
             The same rows, with each unknown outcome replaced by a success or a definite failure if
             that was possible.
         """
-        keys = list(rows)
-        limits, remaining_s = self._choose_limits(keys[0], None), deadline_s - self._now()
-        if limits is None or remaining_s <= 0:
-            return rows
-        try:
-            result, _ = await self._deliver(
-                cancel_request(write_id, keys), replace(limits, timeout_s=remaining_s)
-            )
-        except CacheError:  # The cluster keeps no backups.
-            return rows
+        result = await self._cancel(write, deadline_s)
         # The wall clock also advances while the machine is suspended.
-        if len(result.results) != len(keys) or abs(time.time() - sent_at) > CANCEL_WINDOW_S:
+        if len(result.results) != len(rows) or abs(time.time() - sent_at) > CANCEL_WINDOW_S:
             return rows
         return rows | {
             key: outcome if outcome.status == APPLIED else Row(definite=True, reason=row.reason)
@@ -158,9 +206,53 @@ class Cluster:
             if row.definite is False
         }
 
-    async def send_to_any_node(self, request: Request) -> Row:
-        """Send a request that concerns all homes."""
-        return (await self._deliver(request, self._limits))[0]
+    async def _cancel(self, write: LabeledWrite, deadline_s: float) -> Row:
+        """Send `POST /cancel`, and clear `write.may_run` unless another attempt is needed."""
+        limits = self._choose_limits(write.keys[0], None)
+        if self._now() >= deadline_s:
+            return Row(definite=True, reason="timed out")
+        try:
+            result, _ = await self._deliver(
+                cancel_request(write.id, write.keys), self._shorten(limits, deadline_s)
+            )
+        except CacheError as error:  # The token may have been revoked since the write was sent.
+            return Row(definite=True, reason=str(error))
+        # A home that has forgotten the outcome of a write still rejects its late copies.
+        is_canceled = bool(result.results) or FORGOTTEN_REASON in result.reason
+        if is_canceled and write.prefix is not None:
+            write.drained_s = self._now() + CLEAR_DRAIN_S
+        if is_canceled or result.error == CANNOT_CANCEL:
+            write.may_run = False
+        return result
+
+    def _find_unresolved(self, keys: Sequence[str]) -> list[LabeledWrite]:
+        """Return the writes to resolve before a write of `keys`."""
+        if not self._unresolved.keys:
+            return []
+        return self._unresolved.find(keys) + [
+            clear
+            for clear in self._unresolved.of_key(CLEAR_KEY)
+            if any(key.startswith(clear.prefix or "") for key in keys)
+        ]
+
+    async def _resolve(self, writes: Sequence[LabeledWrite], deadline_s: float) -> Row | None:
+        """Ensure that none of `writes` takes effect later. Return the failure, if there is one."""
+        for write in writes:
+            if write.may_run:
+                result = await self._cancel(write, deadline_s)
+                if write.may_run:
+                    return Row(definite=True, reason=f"{_EARLIER_WRITE}: {result.reason}")
+        for write in writes:
+            while write.drained_s is not None and (wait_s := write.drained_s - self._now()) > 0:
+                if write.drained_s > deadline_s:
+                    return Row(definite=True, reason=f"{_EARLIER_WRITE}: retry in {wait_s:.1f} s")
+                await self.group.sleep(wait_s)
+            self._unresolved.discard(write)
+        return None
+
+    def _shorten(self, limits: Limits | None, deadline_s: float) -> Limits | None:
+        """Return the limits for the time that is left until `deadline_s`."""
+        return limits and replace(limits, timeout_s=max(deadline_s - self._now(), RETRY_S))
 
     def _choose_limits(self, key: str, fail_after_s: float | None) -> Limits | None:
         """Return the limits for a request, or None if it should fail without being sent."""
@@ -203,8 +295,9 @@ class Cluster:
         rows: dict[str, Row] = {}
         batches = list(_split_into_batches(items))
         if len(batches) > 1:
-            # With an HTTP origin, a node rejects a whole batch for one unsafe key. Such a batch
-            # goes first, so that the call fails before it has changed anything.
+            # A node rejects a whole batch if it is too large, or has a key that is unsafe for an
+            # HTTP origin. Such a batch goes first, so that the call fails before any change.
+            batches.sort(key=lambda keys: -sum(len(items[key]) for key in keys))
             batches.sort(key=lambda keys: all(map(is_safe_path, keys)))
         for keys in batches:
             rows |= await self._send_one_batch(
@@ -227,8 +320,8 @@ class Cluster:
         while keys:
             body = b'{"%b":[%b]}' % (route.field, b",".join([items[key] for key in keys]))
             limits = self._choose_limits(keys[0], fail_after_s)
-            if limits is not None and rows:
-                limits = replace(limits, timeout_s=max(deadline_s - self._now(), RETRY_S))
+            if rows:
+                limits = self._shorten(limits, deadline_s)
             request = Request("POST", route.path, route.safety, body, prefer=url)
             if route.safety is Safety.READ:
                 result, served_by = await self._deliver(request, limits)
@@ -260,17 +353,19 @@ class Cluster:
         self, request: Request, keys: Sequence[str], limits: Limits | None, deadline_s: float
     ) -> tuple[Row, str]:
         """Do the same as `_deliver` for a batch of writes, and cancel those with no outcome."""
-        session = take_session()
-        write_id, sent_at = session.next_id(), time.time()
-        request.target += f"?write_id={write_id}"
-        request.is_cancelable = self.router.can_cancel
-        result, served_by = await self._deliver(request, limits)
-        rows = _rows_by_key(keys, result)
-        if any(row.definite is False for row in rows.values()):
-            rows = await self._cancel(write_id, rows, sent_at, deadline_s)
-            result = Row(results=tuple(rows.values()))
-        if all(row.definite is not False for row in rows.values()):
-            release_session(session)
+        if earlier := self._find_unresolved(keys):
+            if failure := await self._resolve(earlier, deadline_s):
+                return failure, ""
+            limits = self._shorten(limits, deadline_s)
+        with LabeledWrite(self._unresolved, keys) as write:
+            sent_at = time.time()
+            result, served_by = await self._deliver(self._label(request, write), limits)
+            rows = _rows_by_key(keys, result)
+            write.may_run = any(row.definite is False for row in rows.values())
+            if write.may_run:
+                rows = await self._find_outcomes(write, rows, sent_at, deadline_s)
+                return Row(results=tuple(rows.values())), served_by
+        await self._resolve(self._find_unresolved(keys), deadline_s)  # As in `send_write`.
         return result, served_by
 
     def _first_untried_url(self, tried_urls: set[str]) -> str | None:

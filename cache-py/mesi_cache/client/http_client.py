@@ -33,7 +33,6 @@ from mesi_cache.serializers import LocalValueCodec, Serializer
 from mesi_cache.validation import Duration, check_key
 from mesi_cache.vendor.nodekit.client.arguments import Tls, Urls, to_seconds
 from mesi_cache.vendor.nodekit.client.credentials import Token
-from mesi_cache.vendor.nodekit.client.messages import Request, Safety
 from mesi_cache.vendor.nodekit.client.runtime.async_only import AsyncOnly
 from mesi_cache.vendor.nodekit.client.settings import read_settings
 from mesi_cache.vendor.nodekit.client.transport.asyncio_transport import AsyncioTransport
@@ -41,7 +40,6 @@ from mesi_cache.vendor.nodekit.client.transport.transport import Transport
 
 DEFAULT_TIMEOUT_S = 5.0
 MISS_AFTER_S = 1.0  # With `miss_on_outage`, a read that takes this long is a miss.
-CLEAR_STEP_TIMEOUT_S = 5.0  # A node responds to one `/clear` request within this time.
 
 
 class CacheClient(CacheOperations, Memoizer, AsyncOnly):
@@ -52,6 +50,10 @@ class CacheClient(CacheOperations, Memoizer, AsyncOnly):
     through another node, and repeats it unless it was applied. That needs a cluster with backups.
     Without them, the client repeats only a write with an `idempotency_key`, and otherwise raises
     `CacheUnavailable` with `definite` set to False.
+
+    A write whose call was canceled, or has raised with `definite` set to False, may still take
+    effect. With backups, it never replaces a later write of this client, which cancels it on the
+    nodes first. If that is impossible, the later write raises `CacheUnavailable` and is not sent.
 
     Every method can raise `CacheUnavailable` if no node can serve the request, `Untrusted` or
     `WrongService` if the settings do not match the server, `CacheError` if the token lacks the
@@ -118,8 +120,6 @@ class CacheClient(CacheOperations, Memoizer, AsyncOnly):
         if capacity:
             self._codec = LocalValueCodec(serializer)
         self._memoize_cache = _MemoizeCache(self._cluster, self._reader)
-        # A duplicate of `/clear` that arrived late would delete values written after the call.
-        self._clear_safety = Safety.ONCE
 
     def _create_transport(self) -> Transport:
         return AsyncioTransport()
@@ -172,11 +172,8 @@ class CacheClient(CacheOperations, Memoizer, AsyncOnly):
         self, key: str, operation: Operation, idempotency_key: str | None
     ) -> WriteResponse:
         path, body = protocol.encode_write(key, operation)
-        if idempotency_key is None:
-            row = await self._cluster.send_write(key, path, body)
-        else:
-            request = protocol.idempotent_request(path, body, idempotency_key)
-            row = await self._cluster.send(key, request)
+        headers = protocol.idempotency_headers(idempotency_key)
+        row = await self._cluster.send_write(key, path, body, headers)
         return protocol.to_write_response(operation, row)
 
     async def _write_many(
@@ -199,10 +196,9 @@ class CacheClient(CacheOperations, Memoizer, AsyncOnly):
 
     async def _clear_step(self, prefix: str, cursor: str) -> ClearProgress | Unavailable:
         body = encode_json({"prefix": prefix, "cursor": cursor})
-        request = Request("POST", "/clear", self._clear_safety, body, wait_s=CLEAR_STEP_TIMEOUT_S)
-        row = await self._cluster.send_to_any_node(request)
+        row = await self._cluster.send_clear(prefix, body)
         if row.definite is not None:
-            return Unavailable(row.definite and self._clear_safety is Safety.ONCE, row.reason)
+            return Unavailable(row.definite, row.reason)
         return ClearProgress(row.deleted, row.next)
 
     def _memoize_target(self) -> tuple[Cache, Serializer | None]:

@@ -35,6 +35,7 @@ RESPONSE_FULL = "Answer is full"
 CANNOT_READ = "Value cannot be read"
 KEY_REUSED = "Idempotency-Key was used for another request"
 UNSAFE_KEY = "Unsafe key"
+CANNOT_CANCEL = "Cannot cancel writes"  # The cluster keeps no backups.
 APPLIED = "applied"  # The `status` of a write that was applied before it could be canceled.
 
 _URL_SAFE_KEY = re.compile(r"[A-Za-z0-9._~:/@,-]+")
@@ -77,12 +78,13 @@ def read_request(key: str) -> Request:
     return Request("GET", target, Safety.READ, b"", _BYPASS_PROXY_CACHES)
 
 
-def idempotent_request(path: str, body: bytes, idempotency_key: str) -> Request:
-    """Return the request for a write with an idempotency key, or raise ValueError."""
+def idempotency_headers(idempotency_key: str | None) -> bytes:
+    """Return the headers of a write with an optional idempotency key, or raise ValueError."""
+    if idempotency_key is None:
+        return b""
     if not HEADER_SAFE_TEXT.fullmatch(idempotency_key):
         raise ValueError("idempotency_key: expected visible ASCII characters")
-    headers = encode_headers({"Idempotency-Key": idempotency_key})
-    return Request("POST", path, Safety.IDEMPOTENT, body, headers)
+    return encode_headers({"Idempotency-Key": idempotency_key})
 
 
 def cancel_request(write_id: str, keys: Sequence[str]) -> Request:
@@ -130,7 +132,9 @@ def parse_response(request: Request, response: Response) -> Row:
         row = Row()
     if status < 300 and (row.key or row.results or row.status):
         return row
-    if (status == 409 and row.key) or row.error in (NOT_FOUND, KEY_REUSED):
+    if (status == 409 and row.key) or row.error in (NOT_FOUND, KEY_REUSED, CANNOT_CANCEL):
+        return row
+    if row.field == "write_id":  # `Cluster.send_write` handles this rejection.
         return row
     message = ": ".join(filter(None, (row.error, row.field, row.detail)))
     if row.error == UNSAFE_KEY:  # A batch may have been split, so `field` would mislead.

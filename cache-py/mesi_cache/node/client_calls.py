@@ -158,7 +158,7 @@ class ClientCalls:
         """Apply `operation` exactly once, and return within 5 s.
 
         The write continues if the caller is canceled. A retry with the same `idempotency_key` on
-        any node returns the original result. `write_id` is used only without that key.
+        any node returns the original result.
         """
         started_ms = now_ms()
         if idempotency_key is None:
@@ -170,6 +170,7 @@ class ClientCalls:
                         key,
                         operation,
                         IdempotencyKey.for_operation(idempotency_key, key, operation),
+                        write_id,
                     )
             except TimeoutError:
                 response = Unavailable(False, "The key's home is not responding")
@@ -177,7 +178,11 @@ class ClientCalls:
         return _as_write_response(response)
 
     async def _write_idempotently(
-        self, key: str, operation: Operation, idempotency_key: IdempotencyKey
+        self,
+        key: str,
+        operation: Operation,
+        idempotency_key: IdempotencyKey,
+        write_id: WriteId | None,
     ) -> Response:
         """Claim the idempotency key at its own home, and then apply the write.
 
@@ -194,7 +199,7 @@ class ClientCalls:
             return Unavailable(True, "The home of the Idempotency-Key is not responding")
         elif response.outcome.value != claim.value:
             return WriteResult(REUSED)
-        (response,) = await self._submit_many([(key, operation, idempotency_key, None)])
+        (response,) = await self._submit_many([(key, operation, idempotency_key, write_id)])
         return _refuse_for_idempotency_keys() if response == WriteResult(FULL) else response
 
     async def read_many(self, keys: Sequence[str]) -> list[Found | Missing | Unavailable]:

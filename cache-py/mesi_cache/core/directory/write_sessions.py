@@ -31,8 +31,9 @@ SESSION_PREFIX = "\x00session\x00"
 SESSION_RETENTION_MS = 600_000
 MAX_SESSIONS = 100_000  # Far more writes than a node applies while a client waits for a failover.
 CANCELED = "The client has canceled this write"
+FORGOTTEN_REASON = "Too many recent writes: the outcome of this one is unknown"
 # A rejection, because a member of any release reports other statuses as "not applied".
-FORGOTTEN = Outcome("full", 0, b"Too many recent writes: the outcome of this one is unknown")
+FORGOTTEN = Outcome("full", 0, FORGOTTEN_REASON.encode())
 _FORGOTTEN_NAME = SESSION_PREFIX  # No session has an empty name.
 
 
