@@ -136,7 +136,8 @@ class _Backend(BaseCache):  # type: ignore[misc]  # Django has no type annotatio
     def incr_version(self, key: Any, delta: int = 1, version: int | None = None) -> int | None:
         """Move a value to another version, and return that. Raise ValueError if it is absent.
 
-        The time to live is reset to the default, as in Django's own backends.
+        The time to live is reset to the default, as in Django's own backends. If the value cannot
+        be written, it stays where it is, and the result is None.
         """
         new_version: int = (self.version if version is None else version) + delta
         full_key, new_key = (self.make_and_validate_key(key, n) for n in (version, new_version))

@@ -16,7 +16,7 @@ import pytest
 from cache_support.embedded_nodes import free_ports
 from mesi_cache import web_cache
 from mesi_cache.blocking import CacheNode, CacheUnavailable, PickleSerializer, shared_caches
-from mesi_cache.errors import NotAnInteger
+from mesi_cache.errors import NotAnInteger, ValueTooLarge
 
 pytestmark = [pytest.mark.full, pytest.mark.cluster]
 
@@ -170,16 +170,29 @@ def test_warning_about_a_large_value_names_the_limit(
     assert "--max_body_bytes=1048576" in caplog.text
 
 
-@pytest.mark.parametrize(("prefix", "is_ambiguous"), [("shop", True), ("", True), ("shop_", False)])
-def test_clear_warns_about_a_prefix_without_a_separator(
-    create_backend: CreateBackend,
-    url: str,
-    caplog: pytest.LogCaptureFixture,
-    prefix: str,
-    is_ambiguous: bool,
+@pytest.mark.parametrize("prefix", ["shop", ""])
+def test_clear_rejects_a_prefix_without_a_separator(
+    create_backend: CreateBackend, url: str, prefix: str
 ) -> None:
-    web_cache.WebCache(url, {}, prefix, lambda: ("s", ()), is_embedded=False).clear()
-    assert ("CACHE_KEY_PREFIX" in caplog.text) == is_ambiguous
+    def create(namespace: str) -> web_cache.WebCache:
+        return web_cache.WebCache(url, {}, namespace, lambda: ("s", ()), is_embedded=False)
+
+    create("shop2_").set("key", 1, None)
+    with pytest.raises(ValueError, match="CACHE_KEY_PREFIX"):
+        create(prefix).clear()
+    assert create("shop2_").clear() == 1
+
+
+def test_incr_version_keeps_a_value_that_it_cannot_copy(
+    create_backend: CreateBackend, url: str, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    def reject(*_: object, **__: object) -> None:
+        raise ValueTooLarge("too large")
+
+    cache = create_backend(url)
+    cache.set("moved", 1)
+    monkeypatch.setattr(cache._web_cache.cache, "set", reject)
+    assert (cache.incr_version("moved"), cache.get("moved")) == (None, 1)
 
 
 def test_incr_treats_an_unreadable_value_as_absent(create_backend: CreateBackend, url: str) -> None:
