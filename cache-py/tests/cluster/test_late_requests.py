@@ -8,7 +8,7 @@ import pytest
 
 from cache_support.processes import LONG_LEASE, argv, wait_for_backups
 from mesi_cache import CacheClient, CacheUnavailable, blocking
-from testkit.cluster import Cluster, until_blocking
+from testkit.cluster import Cluster, until, until_blocking
 from testkit.cluster.late_requests import Ending, LateRequests, public_methods
 
 pytestmark = [pytest.mark.cluster, pytest.mark.full]
@@ -131,6 +131,22 @@ def test_every_kind_of_later_write_cancels_all_earlier_ones(relay, observer, lat
     if later_method == "delete":
         confirmed[f"{key}-other"] = "late"  # Nothing has replaced this write.
     assert observer.get_many([key, f"{key}-other"]) == confirmed
+
+
+def test_write_just_after_task_cancel_is_not_replaced(relay, observer):
+    key = secrets.token_hex(8)
+
+    async def cancel_and_write():
+        async with CacheClient(relay.address, route_to_home=False, timeout=30) as cache:
+            relay.hold(is_write)
+            task = asyncio.create_task(cache.set(key, "late"))
+            await until(lambda: relay.held_count)
+            task.cancel()
+            await cache.set(key, "new")
+
+    relay.call(cancel_and_write)
+    relay.release()
+    assert observer.get(key) == "new"
 
 
 def test_interrupted_write_can_be_repeated_with_its_idempotency_key(relay, observer):

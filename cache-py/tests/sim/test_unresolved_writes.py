@@ -26,39 +26,6 @@ async def connect(cluster, hosts=(), **options):
     return cache
 
 
-def test_canceled_deletes_at_a_paused_node_leave_later_values(tmp_path):
-    async def script(cluster):
-        hosts = await cluster.start(3)
-        cache, keys = await connect(cluster), [f"key{number}" for number in range(12)]
-        await cache.set_many(dict.fromkeys(keys, "old"))
-        hosts[0].process.pause()
-        await asyncio.gather(*(cancel_soon(cache.delete(key)) for key in keys))
-        for key in keys:
-            await cache.set(key, "new")
-        hosts[0].process.resume()
-        await cluster.until_healthy()
-        assert await cache.get_many(keys) == dict.fromkeys(keys, "new")
-
-    simulate(tmp_path, script)
-
-
-@pytest.mark.full
-def test_write_just_after_task_cancel_is_not_replaced(tmp_path):
-    async def script(cluster):
-        hosts = await cluster.start(3)
-        cache, (key,) = await connect(cluster), cluster.keys_at(hosts[0], 1)
-        hosts[0].process.pause()
-        task = asyncio.create_task(cache.set(key, "late"))
-        await asyncio.sleep(0.1)
-        task.cancel()
-        await cache.set(key, "new")
-        hosts[0].process.resume()
-        await cluster.until_healthy()
-        assert await cache.get(key) == "new"
-
-    simulate(tmp_path, script)
-
-
 @pytest.mark.full
 def test_full_table_rejects_writes_instead_of_forgetting_any(tmp_path, monkeypatch):
     monkeypatch.setattr(unresolved, "MAX_UNRESOLVED_WRITES", 4)

@@ -208,14 +208,20 @@ def test_rejected_retry_has_an_unknown_outcome(relay, connect, observer, client_
     assert observer.get(key).value == "later"
 
 
-def test_each_of_several_interrupted_writes_is_superseded(relay, connect, observer, name):
-    client, keys = connect(), [f"{name}/{number}" for number in range(3)]
-    for key in keys:
-        client.policies()
-        relay.call_with_late_request(lambda key=key: client.set(key, "late"), Ending.INTERRUPTED)
+def test_each_of_several_concurrent_writes_is_superseded(relay, connect, observer, name):
+    client, keys = connect(SecureClient, 1), [f"{name}/{number}" for number in range(3)]
+
+    async def set_all(keys):
+        return await asyncio.gather(
+            *(client.set(key, "late") for key in keys), return_exceptions=True
+        )
+
+    relay.call(lambda: set_all([name] * 3))  # This opens the connections.
+    for result in relay.call_with_late_request(lambda: set_all(keys), Ending.TIMED_OUT):
+        check_unknown(result)
     with pytest.raises(NotFound):  # This changes nothing, and so supersedes nothing.
-        client.delete(keys[0])
+        relay.call(lambda: client.delete(keys[0]))
     for key in keys:
-        client.set(key, "later")
+        relay.call(lambda key=key: client.set(key, "later"))
     relay.release()
     assert [observer.get(key).value for key in keys] == ["later"] * 3
