@@ -15,11 +15,11 @@ import aiohttp
 import pytest
 
 from lock_manager import LockClient
-from mesi_cache import CacheUnavailable
 from nodekit.client.confirmations import ABSENCE_ERRORS, is_false_confirmation
 from nodekit.client.messages import Request, Response, Safety
 from scripts.tests.releases import main_file_of, send, service_cluster
 from scripts.tests.strangers import ANSWERS, OK, Answer, run_stranger
+from secure_store import Unavailable as StoreUnavailable
 from testkit.cluster import until, unverified_tls_context
 from testkit.fixtures.services import LAYOUTS, TOKEN
 
@@ -85,8 +85,9 @@ async def use_store(call, name):
         await result_of(client.revoke_self())
 
     async def create_credentials(client):
+        await result_of(client.put_policy(name, RULES))
+        # The next three calls cannot be repeated, so they rely on this client having found a node.
         await result_of(client.put_approle(name, name, token_ttl=3600))
-        # The next two calls cannot be repeated, so they rely on this client having found a node.
         token = await result_of(client.create_token(name, ttl=3600))
         return token, await result_of(client.create_secret_id(name))
 
@@ -182,15 +183,13 @@ async def test_client_reports_the_wrong_service(clusters, root, service, is_bloc
 
 @each_style
 async def test_write_that_must_not_be_repeated_has_an_unknown_outcome(clusters, root, is_blocking):
-    name, urls = new_name(), clusters["cache"].urls
-    with run_stranger(OK) as stranger:
-        async with connect("cache", is_blocking, urls, root) as client:
-            await result_of(client.set(name, 1))
-        async with connect("cache", is_blocking, [stranger.url, *urls], root) as client:
-            with pytest.raises(CacheUnavailable) as error:
-                await result_of(client.clear(name))
+    with stranger_for("secure", OK, root) as stranger:
+        urls = [stranger.url, *clusters["secure"].urls]
+        async with connect("secure", is_blocking, urls, root / "secure") as client:
+            with pytest.raises(StoreUnavailable) as error:
+                await result_of(client.create_child_token())
             assert not error.value.definite
-            assert await result_of(client.clear(name)) == 1  # This call avoids the stranger.
+            assert await result_of(client.create_child_token())  # This call avoids the stranger.
 
 
 @each_style
