@@ -15,7 +15,7 @@ from testkit.cluster.holding_relay import HoldingRelay
 
 
 class Ending(Enum):
-    """How a call continues after the relay has held its request."""
+    """The way in which a call continues after the relay has held its request."""
 
     RETRIED = auto()
     """The connection breaks, and further requests pass."""
