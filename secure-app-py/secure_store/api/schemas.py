@@ -109,10 +109,11 @@ class TxnBody(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     """The body of `POST /txn`.
 
     Attributes:
-        ops: The operations. Each one sees the effects of those before it.
+        ops: The operations. Each one sees the effects of those before it. An empty list needs an
+            `Idempotency-Key`, and cancels the request with that key, unless it has been applied.
     """
 
-    ops: Annotated[tuple[TxnOp, ...], Meta(min_length=1, max_length=MAX_TXN_OPS)]
+    ops: Annotated[tuple[TxnOp, ...], Meta(max_length=MAX_TXN_OPS)]
 
 
 class ChildTokenBody(msgspec.Struct, frozen=True, forbid_unknown_fields=True):

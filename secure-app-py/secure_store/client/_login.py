@@ -14,8 +14,8 @@ import logging
 import math
 import time
 from collections import OrderedDict
-from collections.abc import Awaitable, Callable
-from contextlib import suppress
+from collections.abc import Awaitable, Callable, Iterator
+from contextlib import contextmanager, suppress
 from contextvars import ContextVar
 from pathlib import Path
 from typing import NamedTuple
@@ -38,7 +38,7 @@ _LOGIN_FAILED = "cannot log in again"
 _INVALID_TOKEN = "Authorization token required or invalid"  # noqa: S105 - a message
 
 # The token for all attempts of the current request, and the object that has selected it.
-_pinned_token: ContextVar[tuple[ClientToken, str] | None] = ContextVar("token", default=None)
+_pinned_token: ContextVar[tuple[ClientToken, str | None] | None] = ContextVar("token", default=None)
 
 
 def is_failed_login(error: Unavailable) -> bool:
@@ -167,9 +167,19 @@ class ClientToken(BearerToken):
     login: FileLogin | None = None
 
     def get(self) -> str | None:
-        """Return the token that `call` has selected, or else the one that was passed to `set`."""
+        """Return the token that `pin` has selected, or else the one that was passed to `set`."""
         pinned = _pinned_token.get()
         return pinned[1] if pinned is not None and pinned[0] is self else super().get()
+
+    @contextmanager
+    def pin(self, token: str | None) -> Iterator[None]:
+        """Send the requests of the current task or thread with `token`."""
+        pin = _pinned_token.set((self, token))
+        try:
+            yield
+        finally:
+            with suppress(ValueError):  # Garbage collection can run this in another context.
+                _pinned_token.reset(pin)
 
     async def call[T](self, send: Callable[[], Awaitable[T]], key: str = "") -> T:
         """Run `send`, and repeat it after a new login if a node rejects the token.
@@ -180,9 +190,9 @@ class ClientToken(BearerToken):
         while (login := self.login) is not None:
             token = login.token
             is_new_key = key and login.bind_key(key, token)
-            pin = _pinned_token.set((self, token))
             try:
-                result = await send()
+                with self.pin(token):
+                    result = await send()
                 login.accepted_token = token
                 return result
             except Unauthenticated as error:
@@ -190,9 +200,6 @@ class ClientToken(BearerToken):
                     raise
                 if is_new_key:  # The key has had no effect, so the next token may send it.
                     login.key_tokens.pop(key, None)
-            finally:
-                with suppress(ValueError):  # Garbage collection can run this in another context.
-                    _pinned_token.reset(pin)
             logins_left -= 1
             if self.login is login:
                 await login.replace(token)

@@ -1,57 +1,69 @@
-"""The choice of a write's session, which keeps a late request from replacing a later write.
+"""The cancellation of unresolved writes, which keeps a late request from replacing a later write.
 
-The nodes reject a request once its session has changed something with a higher number. A write
-therefore continues the session of an unresolved write to one of its keys. Until it has succeeded,
-it stands for the keys of that earlier write too.
+An empty transaction uses up its idempotency key. Before a write, the client sends one with the
+idempotency key and the token of each unresolved write to the same keys. The nodes then reject any
+late copy of that write.
 """
 
-from collections.abc import Collection, Iterator
-from contextlib import contextmanager
+from collections.abc import Awaitable, Callable, Collection
 
-from secure_store.client.errors import Refused, Unavailable
-from secure_store.vendor.nodekit.client.numbering import REUSED_KEY_STATUS, RequestNumbering
-from secure_store.vendor.nodekit.client.runtime import forking
+from secure_store.client._login import ClientToken
+from secure_store.client.errors import MAY_STILL_RUN, Refused, Unavailable
 from secure_store.vendor.nodekit.client.unresolved import UnresolvedWrites
+
+# With 401, the token has ended. With 422, the write was applied or superseded. With 400, the
+# primary runs 0.8.0, and cannot cancel writes.
+_FINAL_STATUSES = (400, 401, 422)
 
 
 class WriteOrder:
-    """The sessions of one client, and its unresolved writes. Threads may share this object."""
+    """The unresolved writes of one client. Threads may share this object.
 
-    def __init__(self) -> None:
-        self._numbering = RequestNumbering()
-        self._unresolved = UnresolvedWrites[str]()  # A write is known by its idempotency key.
-        self._generation = forking.generation()
+    Args:
+        token: The client's token.
+        cancel: Sends an empty transaction with the given idempotency key.
+    """
 
-    @contextmanager
-    def number(self, keys: Collection[str]) -> Iterator[str]:
-        """Yield the idempotency key for a write that changes `keys` if the block succeeds."""
-        if (generation := forking.generation()) != self._generation:
-            # A child must not continue the sessions of its parent.
-            self._unresolved, self._generation = UnresolvedWrites(), generation
-        if self._unresolved.keys and keys and (earlier := self._take_earlier(keys)):
-            idempotency_key, earlier_keys = earlier
-            try:
-                yield idempotency_key
-            except BaseException as error:
-                if not (isinstance(error, Refused) and error.status == REUSED_KEY_STATUS):
-                    self._unresolved.add(idempotency_key, earlier_keys.union(keys))
-                raise
-            return
-        request = self._numbering.open()
+    def __init__(self, token: ClientToken, cancel: Callable[[str], Awaitable[object]]) -> None:
+        self._token = token
+        self._cancel = cancel
+        self._unresolved = UnresolvedWrites[tuple[str, str | None]]()  # Idempotency key and token.
+
+    async def send[T](
+        self,
+        send: Callable[[bool], Awaitable[T]],
+        idempotency_key: str | None,
+        keys: Collection[str],
+    ) -> T:
+        """Run `send` for a write of `keys`. It receives whether an earlier copy may run."""
+        if self._unresolved.keys:
+            await self._cancel_earlier(idempotency_key, keys)
+        if idempotency_key is None:
+            return await send(False)
+        write = idempotency_key, self._token.get()
         try:
-            yield request.key
+            result = await send(write in self._unresolved.keys)
         except BaseException as error:
-            if keys and not (isinstance(error, Refused | Unavailable) and error.definite):
-                self._unresolved.add(request.key, keys)
-            else:
-                request.close(error.status if isinstance(error, Refused) else None)
+            if not (isinstance(error, Refused | Unavailable) and error.definite):
+                self._unresolved.add(write, keys)
+                # A token function may have replaced a rejected token during the call.
+                self._unresolved.add((idempotency_key, self._token.get()), keys)
             raise
-        request.close()
+        self._unresolved.discard(write)
+        return result
 
-    def _take_earlier(self, keys: Collection[str]) -> tuple[str, frozenset[str]] | None:
-        """Remove an unresolved write. Return its session's next idempotency key, and its keys."""
-        for write in self._unresolved.find(keys):
-            if earlier_keys := self._unresolved.discard(write):
-                session, _, number = write.rpartition(":")
-                return f"{session}:{int(number) + 1}", earlier_keys
-        return None
+    async def _cancel_earlier(self, idempotency_key: str | None, keys: Collection[str]) -> None:
+        for earlier_key, token in self._unresolved.find(keys):
+            if earlier_key == idempotency_key:  # The application is repeating that write.
+                continue
+            try:
+                with self._token.pin(token):
+                    await self._cancel(earlier_key)
+            except (Refused, Unavailable) as error:
+                if not (isinstance(error, Refused) and error.status in _FINAL_STATUSES):
+                    reason = str(error).removesuffix(MAY_STILL_RUN)
+                    raise Unavailable(
+                        f"not sent, because an earlier write could still replace it: {reason}",
+                        definite=True,
+                    ) from None
+            self._unresolved.discard((earlier_key, token))

@@ -272,7 +272,8 @@ class CredentialMethods(ABC):
             secret_id_uses=secret_id_uses,
             **durations,
         )
-        return (await self._mutate("PUT", _approle_path(name), body, repeatable=False)).body
+        path = _approle_path(name)
+        return (await self._mutate("PUT", path, body, keys=(path,), repeatable=False)).body
 
     async def approle(self, name: str) -> dict[str, Any]:
         """Read an AppRole.

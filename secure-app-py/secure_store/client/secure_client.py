@@ -385,6 +385,8 @@ class SecureClient(CredentialMethods, AsyncOnly):
             NotFound: A key to delete has no value. Nothing was changed.
         """
         rows = _to_rows(ops, "ops")
+        if not rows:  # The nodes would take this for a cancellation.
+            raise ValueError("ops must contain at least one operation")
         body = {
             "ops": [_encode_op(op, f"ops[{index}]", exact=exact) for index, op in enumerate(rows)]
         }
@@ -755,7 +757,7 @@ class SecureClient(CredentialMethods, AsyncOnly):
         text = msgspec.json.encode(body)
         if idempotency_key is None and repeatable:
             return await self._session.write_numbered(method, path, text, keys)
-        return await self._session.write(method, path, text, idempotency_key)
+        return await self._session.write(method, path, text, idempotency_key, keys)
 
 
 class _ClosingTransport(AsyncioTransport):

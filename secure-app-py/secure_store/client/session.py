@@ -32,6 +32,7 @@ from secure_store.client._login import ClientToken, FileLogin, is_failed_login
 from secure_store.client._write_order import WriteOrder
 from secure_store.client.errors import (
     MAY_STILL_RUN,
+    Refused,
     SecureError,
     Unavailable,
     Untrusted,
@@ -50,6 +51,7 @@ from secure_store.vendor.nodekit.client.messages import (
     Safety,
     encode_headers,
 )
+from secure_store.vendor.nodekit.client.numbering import RequestNumbering
 from secure_store.vendor.nodekit.client.review import Verdict, not_a_node
 from secure_store.vendor.nodekit.client.review import WrongService as WrongServiceVerdict
 from secure_store.vendor.nodekit.client.settings import Settings
@@ -130,7 +132,8 @@ class Session:
         self._single_nodes: dict[str, NodeGroup] = {}
         self._limits = limits_for(timeout_s)
         self._read_from = read_from
-        self._order = WriteOrder()
+        self._numbering = RequestNumbering()
+        self._order = WriteOrder(self._token, self._cancel)
         self._reported_pair = ("", "")  # The node that last reported its peer, and that peer.
         # When the primary last reported that its replica is behind, or None if it has caught up.
         self._degraded_at_s: float | None = None
@@ -194,6 +197,7 @@ class Session:
         path: str,
         body: bytes,
         idempotency_key: str | None,
+        keys: Collection[str],
         *,
         is_numbered: bool = False,
     ) -> NodeResponse:
@@ -205,10 +209,18 @@ class Session:
             request.lane = Lane.RENEWAL  # The queued calls need this token.
             return await self._write(request)
         application_key = "" if is_numbered else idempotency_key or ""
-        return await self._token.call(partial(self._write, request), application_key)
+        send: Callable[..., Awaitable[NodeResponse]] = partial(self._write, request)
+        if keys:
+            send = partial(self._order.send, send, idempotency_key, keys)
+        return await self._token.call(send, application_key)
 
-    async def _write(self, request: Request) -> NodeResponse:
+    async def _cancel(self, idempotency_key: str) -> None:
+        headers = self._headers + encode_headers({"Idempotency-Key": idempotency_key})
+        await self._write(Request("POST", "/txn", Safety.IDEMPOTENT, b'{"ops":[]}', headers))
+
+    async def _write(self, request: Request, has_earlier_copy: bool = False) -> NodeResponse:
         response = await self._send(self._group, request)
+        response.definite &= not has_earlier_copy
         # Only a write that has added a record reports whether the replica has it.
         is_new_record = request.target == "/set" and not response.header("Idempotent-Replay")
         self._track_replication(response, may_clear=is_new_record)
@@ -220,8 +232,14 @@ class Session:
         self, method: str, path: str, body: bytes, keys: Collection[str]
     ) -> NodeResponse:
         """Send a write of `keys`, whose response the nodes may forget once this call has ended."""
-        with self._order.number(keys) as idempotency_key:
-            return await self.write(method, path, body, idempotency_key, is_numbered=True)
+        request, status = self._numbering.open(), None
+        try:
+            return await self.write(method, path, body, request.key, keys, is_numbered=True)
+        except Refused as e:
+            status = e.status
+            raise
+        finally:
+            request.close(status)
 
     async def ask(
         self, url: str, method: str, target: str, body: bytes, timeout_s: float

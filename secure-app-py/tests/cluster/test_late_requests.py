@@ -150,13 +150,15 @@ def test_every_method_is_classified(client_class):
 @CLIENTS
 @pytest.mark.parametrize("ending", Ending)
 @pytest.mark.parametrize("method", ORDERED_WRITES)
+@pytest.mark.parametrize("has_key", [False, True])
 def test_late_request_leaves_the_later_write(
-    relay, connect, observer, name, client_class, method, ending
+    relay, connect, observer, name, client_class, method, ending, has_key
 ):
     write = ORDERED_WRITES[method]
     client = connect(client_class, 1 if ending is Ending.TIMED_OUT else DEADLINE_S)
 
-    result = relay.call_with_late_request(lambda: write.earlier(client, name), ending)
+    options = {"idempotency_key": name} if has_key else {}
+    result = relay.call_with_late_request(lambda: write.earlier(client, name, **options), ending)
     relay.call(lambda: write.later(client, name))
     confirmed = write.read(observer, name)
     relay.release()
@@ -206,6 +208,37 @@ def test_rejected_retry_has_an_unknown_outcome(relay, connect, observer, client_
     relay.call(lambda: client.set(key, "later"))
     relay.release()
     assert observer.get(key).value == "later"
+
+
+@pytest.mark.parametrize("options", [{}, {"idempotency_key": "later"}])
+def test_transaction_cancels_all_earlier_writes(relay, connect, observer, name, options):
+    client, keys = connect(), [name, f"{name}/2"]
+    for key in (*keys, name):
+        client.policies()
+        relay.call_with_late_request(lambda key=key: client.set(key, "late"), Ending.INTERRUPTED)
+    client.txn([{"op": "set", "key": key, "value": "later"} for key in keys], **options)
+    relay.release()
+    assert [observer.get(key).value for key in keys] == ["later"] * 2
+
+
+def test_interrupted_write_can_be_repeated_with_its_idempotency_key(relay, connect, observer, name):
+    client = connect()
+    relay.call_with_late_request(
+        lambda: client.set(name, 3, idempotency_key=name), Ending.INTERRUPTED
+    )
+    assert client.set(name, 3, idempotency_key=name).version == 3
+    relay.release()
+    assert observer.get(name).version == 3
+
+
+def test_earlier_write_is_canceled_with_its_own_token(relay, connect, observer, name):
+    client = connect()
+    relay.call_with_late_request(lambda: client.delete_approle(name), Ending.INTERRUPTED)
+    client.inner()._session.set_token(observer.create_token("admin").token)
+    observer.delete_approle(name)
+    client.put_approle(name, "user")
+    relay.release()
+    assert name in observer.approles()
 
 
 def test_each_of_several_concurrent_writes_is_superseded(relay, connect, observer, name):

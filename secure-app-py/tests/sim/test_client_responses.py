@@ -72,9 +72,9 @@ def test_rejection_after_unanswered_attempt_is_not_definite() -> None:
     responses += [node_response(403, error="Insufficient permissions") for _ in range(2)]
 
     async def script(store: SecureClient) -> None:
-        for definite in (False, True):
+        for key, definite in (("a", False), ("b", True)):
             with pytest.raises(Forbidden) as rejected:
-                await store.set("k", 1)
+                await store.set(key, 1)
             assert rejected.value.definite is definite
 
     run_client(lambda _: responses.pop(0), script)

@@ -321,7 +321,8 @@ def plan(write: Write, view: HeadView, now_ms: int) -> WritePlan:
         changes += op_changes
     body = write.render(versions)
     version = versions[-1] if versions else 0
-    if idempotency is not None and changes:
+    # A write without operations uses up its idempotency key, which cancels a delayed request.
+    if idempotency is not None and (changes or not write.ops):
         response = idempotency.to_change(body, version)
         _check_room(write, response, view, now_ms)
         changes.append(response)
