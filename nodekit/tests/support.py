@@ -98,7 +98,15 @@ class FakeNode:
 
         return (
             Route("GET", "/websocket", websocket, "", streams=True),
-            Route("POST", "/echo", echo, "", "write", body=msgspec.Struct),
+            Route(
+                "POST",
+                "/echo",
+                echo,
+                "",
+                "write",
+                body=msgspec.Struct,
+                headers=[{"name": "Idempotency-Key"}],
+            ),
             Route("GET", "/read", read, ""),
             Route("GET", "/locks/{name}", lock, ""),
             Route("GET", "/slow", slow, "", None, waits=True),

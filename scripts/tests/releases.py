@@ -63,12 +63,11 @@ def service_cluster(
     layout = LAYOUTS[service]
 
     def argv(view: NodeView) -> list[str]:
-        return [
-            sys.executable,
-            str(main_file),
-            *layout.flags(layout.nodes[view.index], view),
-            *flags(view),
-        ]
+        added = flags(view)
+        replaced = {flag.partition("=")[0] for flag in added}
+        defaults = layout.flags(layout.nodes[view.index], view)
+        kept = [flag for flag in defaults if flag.partition("=")[0] not in replaced]
+        return [sys.executable, str(main_file), *kept, *added]
 
     return Cluster(
         argv,

@@ -20,9 +20,7 @@ from mesi_cache.operations import ClearProgress
 RESPONSE_TIMEOUT_S = 4.8  # Every request gets a response within 5 s.
 CLEAR_STEP_S = 2.0  # A step of `clear` starts no further deletes after this time.
 CLEAR_RETRY_S = 0.1
-CANCEL_CHECK_S = (
-    1.0  # A step starts deletes only this long after it has checked for a cancellation.
-)
+CANCEL_CHECK_S = 1.0  # A step starts deletes only this long after a check for its cancellation.
 DELETE_CHUNK_SIZE = 250  # Small enough that other requests wait only a few milliseconds.
 
 

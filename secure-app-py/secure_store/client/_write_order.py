@@ -11,9 +11,9 @@ from secure_store.client._login import ClientToken
 from secure_store.client.errors import MAY_STILL_RUN, Refused, Unavailable
 from secure_store.vendor.nodekit.client.unresolved import UnresolvedWrites
 
-# With 401, the token has ended. With 422, the write was applied or superseded. With 400, the
-# primary runs 0.8.0, and cannot cancel writes.
-_FINAL_STATUSES = (400, 401, 422)
+# With 401 or 403, the token cannot write. With 422, the write was applied or superseded. With 400,
+# the primary runs 0.8.0, and cannot cancel writes.
+_FINAL_STATUSES = (400, 401, 403, 422)
 
 
 class WriteOrder:

@@ -124,6 +124,7 @@ def test_responses_match_openapi_and_rejections_change_nothing(pair: Cluster) ->
             rejected_count += interaction.response.status_code >= 400
             accepted += (
                 interaction.response.status_code < 300
+                and "idempotent-replay" not in interaction.response.headers
                 and interaction.request.method not in ("GET", "HEAD", "OPTIONS")
             )
         if event.label is None or event.label.split()[1] in UNREPLICATED_PATHS:

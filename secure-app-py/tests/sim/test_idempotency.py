@@ -76,3 +76,15 @@ async def test_response_without_an_action_is_replayed(
         patch.setattr(Idempotency, "to_change", lambda *args: replace(TO_CHANGE(*args), action=""))
         assert (await pair.set(pair.a, "k", 1, RETRY)).status == 200
     assert (await pair.set(pair.a, "k", 1, RETRY)).headers["Idempotent-Replay"] == "true"
+
+
+@simulated()
+async def test_only_a_writer_can_use_up_an_idempotency_key(pair: SimulatedPair) -> None:
+    async def cancel(headers: dict[str, str], **options: str) -> int:
+        return (await pair.request(pair.a, "POST", "/txn", {"ops": []}, headers, **options)).status
+
+    reader = await pair.request(pair.a, "POST", "/tokens", {"roles": ["user"]})
+    assert await cancel({}) == 400
+    assert await cancel(RETRY, token=reader.json["token"]) == 403
+    assert await cancel(RETRY) == 200
+    assert (await pair.set(pair.a, "k", 1, RETRY)).status == 422

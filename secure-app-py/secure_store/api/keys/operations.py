@@ -177,8 +177,11 @@ async def destroy(context: RequestContext) -> Response:
 async def txn(context: RequestContext) -> Response:
     """Perform several operations atomically."""
     body = await read_large_json(context, TxnBody)
-    if not body.ops and _read_idempotency_key(context) is None:
-        raise ApiError(400, "Invalid field", field="ops", detail="Expected `array` of length >= 1")
+    if not body.ops:
+        if _read_idempotency_key(context) is None:
+            detail = "Expected `array` of length >= 1"
+            raise ApiError(400, "Invalid field", field="ops", detail=detail)
+        access.require_writer(context)  # A reader must not fill the table of idempotency keys.
     ops = await run_offloaded(_parse_txn_ops, context.body, body)
     context.key = " ".join(dict.fromkeys(op.key for op in body.ops))
     for op in body.ops:

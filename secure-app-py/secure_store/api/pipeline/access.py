@@ -13,7 +13,7 @@ from urllib.parse import parse_qsl
 
 from secure_store.api.pipeline.request import ANONYMOUS, RequestContext
 from secure_store.api.service import Service
-from secure_store.core.access.policy import Verb
+from secure_store.core.access.policy import Effect, Verb
 from secure_store.core.access.tokens import Principal
 from secure_store.core.keyspace.changes import AuditInfo
 from secure_store.core.keyspace.plan import OperationFailedError, UseTokenOp, Write
@@ -122,6 +122,14 @@ def require(context: RequestContext, verb: Verb, key: str) -> None:
             error.details["detail"] = DESTROY_REQUIRED
         raise error
     context.permissions.append((verb, key))
+
+
+def require_writer(context: RequestContext) -> None:
+    """Raise a 403 unless the principal's roles allow some change."""
+    rules = context.service.view.policies.rules(context.principal.roles)
+    verbs = {verb for rule in rules if rule.effect is Effect.ALLOW for verb in rule.verbs}
+    if verbs <= {"read", "list", "audit"}:
+        raise forbidden_error()
 
 
 def reject_escalation(context: RequestContext, role_sets: Iterable[tuple[str, ...]]) -> None:

@@ -354,8 +354,8 @@ def find_cached_response(
 
 def _check_room(write: Write, response: CacheResponse, view: HeadView, now_ms: int) -> None:
     """Reject a new value if the cache is full. Deletions and revocations must remain possible."""
-    if not view.has_room_for_response(response.scope_hash, now_ms) and any(
-        isinstance(op, SetOp) for op in write.ops
+    if not view.has_room_for_response(response.scope_hash, now_ms) and (
+        not write.ops or any(isinstance(op, SetOp) for op in write.ops)
     ):
         raise LimitExceededError(
             "Too many idempotency keys",
