@@ -9,7 +9,7 @@ A data directory contains these entries:
 * `reserve` is described in `disk_reserve`.
 * `salvaged.json` is described in `salvage`.
 * `directory.json` and `sightings.json` belong to nodekit's `lifecycle`.
-* `staging/` contains a store that is being created.
+* `staging/` contains a store that is being created. The node rejects any other content.
 * `damaged-N/` contains the files of a damaged store. The node never reads or deletes them.
 
 A store is created in `staging/`, with `identity.json` last, and is then moved into place. The next
@@ -17,10 +17,16 @@ start completes an interrupted move. A directory that has only some of a store's
 therefore lost the others, and is never mistaken for a first start.
 """
 
+import errno
 import os
-import shutil
+import re
+from contextlib import suppress
 from pathlib import Path
 
+import msgspec
+
+from lock_manager.storage.identity import Identity
+from lock_manager.vendor.nodekit.formats import checked_json
 from lock_manager.vendor.nodekit.lifecycle.set_aside import set_aside
 from lock_manager.vendor.nodekit.system import files
 
@@ -31,6 +37,8 @@ IDENTITY_FILE = "identity.json"
 SALVAGED_FILE = "salvaged.json"
 DATA_FILES = (DATABASE_FILE, WAL_FILE, f"{DATABASE_FILE}-shm", COMMITS_FILE)
 _STAGING = "staging"
+_STAGED_FILES = (*DATA_FILES, f"{DATABASE_FILE}-journal", IDENTITY_FILE)
+_is_temporary_file = re.compile(rf"({COMMITS_FILE}|{IDENTITY_FILE})(\.\w+)?\.new").fullmatch
 
 
 def has_data_files(path: Path) -> bool:
@@ -56,13 +64,46 @@ def create_staging(path: Path) -> Path:
 
 def discard_staging(path: Path) -> None:
     """Delete an incomplete staged store, on which nothing depends yet."""
+    for file in _list_staged_files(path):
+        files.unlink(file)
     if (path / _STAGING).exists():
-        shutil.rmtree(path / _STAGING)
+        (path / _STAGING).rmdir()
 
 
 def has_staged_store(path: Path) -> bool:
-    """Return whether a complete store is waiting to be moved into place."""
-    return (path / _STAGING / IDENTITY_FILE).exists()
+    """Return whether a complete store is waiting to be moved into place.
+
+    Raises:
+        FileExistsError: `staging/` has content that no node has staged.
+    """
+    return path / _STAGING / IDENTITY_FILE in _list_staged_files(path)
+
+
+def _list_staged_files(path: Path) -> list[Path]:
+    """Return the files in `staging/`. Raise `FileExistsError` if one may belong to the user."""
+    staging = path / _STAGING
+    if not os.path.lexists(staging):
+        return []
+    if staging.is_dir(follow_symlinks=False) and not staging.is_junction():
+        staged_files = sorted(staging.iterdir())
+        if all(map(_is_staged_file, staged_files)):
+            return staged_files
+    reason = (
+        "the node needs this name for a directory of its own, but did not create this content. "
+        "Move it elsewhere, or use another --data_dir"
+    )
+    raise FileExistsError(errno.EEXIST, reason, str(staging))
+
+
+def _is_staged_file(file: Path) -> bool:
+    if not file.is_file(follow_symlinks=False):
+        return False
+    if file.name == IDENTITY_FILE:  # It would replace the node's own file.
+        try:
+            checked_json.decode(file.read_bytes(), Identity)
+        except msgspec.DecodeError, UnicodeDecodeError:
+            return False
+    return file.name in _STAGED_FILES or bool(_is_temporary_file(file.name))
 
 
 def install_staged_store(path: Path) -> Path | None:
@@ -79,5 +120,6 @@ def install_staged_store(path: Path) -> Path | None:
         if (staging / name).exists():
             files.replace(staging / name, path / name)
             files.sync_directory(path)
-    shutil.rmtree(staging, ignore_errors=True)  # The next start deletes any leftovers.
+    with suppress(OSError):  # The next start deletes any leftovers.
+        discard_staging(path)
     return damaged_directory

@@ -12,7 +12,9 @@ from types import SimpleNamespace
 from unittest import mock
 
 import pytest
+from click.testing import CliRunner
 
+from lock_manager.cli.main import main
 from lock_manager.config import parse
 from lock_manager.core.raft import HardState, Persist, RestoredState, Snapshot
 from lock_manager.node.lifecycle.closed_directory import ClosedDirectory
@@ -180,3 +182,39 @@ async def test_sync_that_blocks_the_event_loop_is_logged(
         store.commit_now()
     assert was_logged.is_set()
     await store.close()
+
+
+def read_files(path: Path) -> dict[Path, bytes]:
+    return {file: file.read_bytes() for file in path.rglob("*") if file.is_file()}
+
+
+@pytest.mark.parametrize("has_store", [False, True])
+@pytest.mark.parametrize(
+    "content", ["staging", "staging/index.html", "staging/identity.json", "staging/commits/a", None]
+)
+def test_foreign_staging_is_rejected_and_unchanged(
+    tmp_path: Path, content: str | None, has_store: bool
+) -> None:
+    if has_store:
+        reopen(tmp_path)
+    if content is None:
+        reopen(tmp_path / "staging")  # The data directory of another node with the same ID.
+    else:
+        (tmp_path / content).parent.mkdir(parents=True, exist_ok=True)
+        (tmp_path / content).write_text("{}", "utf-8")
+    before = read_files(tmp_path)
+    for has_peers in (False, True):
+        with pytest.raises(StoreError, match=r"staging.*Move it"):
+            reopen(tmp_path, has_peers=has_peers)
+    for options in ([], ["--accept_data_loss"]):
+        result = CliRunner().invoke(main, ["doctor", f"--data_dir={tmp_path}", *options])
+        assert (result.exit_code, str(tmp_path / "staging") in result.stderr) == (2, True)
+    assert read_files(tmp_path) == before
+
+
+def test_leftovers_of_an_incomplete_staged_store_are_deleted(tmp_path: Path) -> None:
+    (tmp_path / "staging").mkdir()
+    for name in ("raft.sqlite3", "raft.sqlite3-wal", "commits.new", "identity.json.0a1b2c3d.new"):
+        (tmp_path / "staging" / name).touch()
+    reopen(tmp_path)
+    assert not (tmp_path / "staging").exists()
