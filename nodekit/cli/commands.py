@@ -29,6 +29,7 @@ import msgspec
 from ..client import admin_client, arguments
 from ..client.arguments import Tls
 from ..client.credentials import CaFile, Token, follow_token_file
+from ..client.errors import MAY_STILL_RUN
 from ..config.settings import ConfigError, hide_credentials
 from ..formats import encoding
 from ..lifecycle.safe_to_stop import FindQuorums, UnknownMemberError, find_obstacles
@@ -307,6 +308,8 @@ def run_or_exit[T](coroutine: Coroutine[Any, Any, T]) -> T:
         return asyncio.run(coroutine)
     except admin_client.MisconfiguredError as exc:
         fail(describe_misconfiguration(exc), EXIT_UNAVAILABLE)
+    except admin_client.OutcomeUnknownError as exc:
+        fail(f"the outcome is unknown: {exc}. {MAY_STILL_RUN}", EXIT_UNAVAILABLE)
     except admin_client.UnavailableError as exc:
         fail(f"no node is available: {exc}", EXIT_UNAVAILABLE)
     except admin_client.RejectedError as exc:

@@ -42,6 +42,18 @@ async def test_list_all_follows_redirects_and_pages_with_token():
     assert authorizations == ["Bearer t"] * 2
 
 
+async def test_incomplete_list_is_read_again_and_then_fails(monkeypatch):
+    pages = [b'{"locks":["a"],"complete":false}', b'{"locks":["a","b"]}'] * 2
+    monkeypatch.setattr(admin_client, "LIST_RETRY_S", 0)
+    async with serve_locks(lambda request: request.respond(pages.pop(0))) as (_, port):
+        urls = [f"http://127.0.0.1:{port}"]
+        assert await admin_client.list_all(urls, "locks", None) == ["a", "b"]
+        monkeypatch.setattr(admin_client, "ELECTION_TIMEOUT_S", 0)
+        with pytest.raises(admin_client.IncompleteListError) as failure:
+            await admin_client.list_all(urls, "locks", None)
+    assert failure.value.rows == ["a"]
+
+
 async def test_redirect_loop_ends():
     async with serve_locks(lambda request: redirect(request, request.headers["Host"])) as (_, port):
         with pytest.raises(admin_client.UnavailableError, match="not the leader"):

@@ -9,7 +9,7 @@ import pytest
 
 from nodekit.cli.members import changes
 from nodekit.cli.members.adapter import Adapter, Member, Membership, MemberState
-from nodekit.client.admin_client import RejectedError, UnavailableError
+from nodekit.client.admin_client import OutcomeUnknownError, RejectedError, UnavailableError
 from nodekit.config.addresses import parse_address
 from testkit.sim.virtual_loop import run_virtually
 
@@ -65,6 +65,27 @@ def test_add_waits_for_a_full_member_and_can_be_repeated() -> None:
 def test_removal_waits_for_another_change_and_is_accepted_once() -> None:
     cluster = ScriptedCluster(BOTH, BOTH, BOTH, LEAVING, ONLY_A, rejections=[409])
     assert (remove(cluster, parse_address("http://B:1/")), cluster.removals) == (["b"], 1)
+
+
+class UnansweringCluster(ScriptedCluster):
+    """A cluster that does not respond to a removal."""
+
+    async def remove(self, members: Sequence[Member], *, is_lost: bool) -> Sequence[Member]:
+        self.removals += 1
+        raise OutcomeUnknownError("timed out", definite=False)
+
+
+def test_unanswered_removal_succeeds_once_it_has_taken_effect() -> None:
+    cluster = UnansweringCluster(BOTH, BOTH, None, LEAVING, ONLY_A)
+    assert (remove(cluster), cluster.removals) == (["b"], 1)
+
+
+@pytest.mark.parametrize("later", [BOTH, None])
+def test_unanswered_removal_is_reported_and_not_sent_again(later: Membership | None) -> None:
+    cluster = UnansweringCluster(BOTH, later)
+    with pytest.raises(OutcomeUnknownError):
+        remove(cluster)
+    assert cluster.removals == 1
 
 
 def test_repeated_removal_changes_nothing() -> None:

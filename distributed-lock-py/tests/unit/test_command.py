@@ -99,3 +99,9 @@ def test_nested_semaphore_waits_only_if_others_can_free_enough_permits(
     args = ["a", "--wait=9", "--limit=2", f"--permits={permits}"]
     result, requests = run(monkeypatch, args, LockHeld(holders), LockTimeout())
     assert (result.exit_code, len(requests)) == (75, attempts)
+
+
+@pytest.mark.parametrize("options", [["--client_id=a", "--reason=stuck"], ["--client_id="]])
+def test_release_rejects_an_option_that_it_would_ignore(options: list[str]) -> None:
+    result = CliRunner().invoke(main.main, ["release", "jobs", "--fencing_token=1", *options])
+    assert (result.exit_code, options[-1].partition("=")[0] in result.stderr) == (2, True)

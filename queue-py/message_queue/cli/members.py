@@ -66,7 +66,7 @@ class QueueMembers(Adapter):
     async def remove(self, members: Sequence[Member], *, is_lost: bool) -> Sequence[Member]:
         """Start one node's leave. A disconnected one goes first, because it would block others."""
         member = min(members, key=lambda each: (each.state is MemberState.MEMBER, each.connected))
-        await self.request("POST", "/admin/leave", body={"addr": member.addr}, idempotent=True)
+        await self.request("POST", "/admin/leave", body={"addr": member.addr})
         return (member,)
 
     def is_transient(self, error: RejectedError) -> bool:
@@ -85,7 +85,7 @@ def _add_ring_change_command(name: str, help: str) -> None:
     @commands.as_json
     @click.argument("addr")
     def change(url: tuple[str, ...], token: Token | None, as_json: bool, addr: str) -> None:
-        response = call(url, token, "POST", f"/admin/{name}", body={"addr": addr}, idempotent=True)
+        response = call(url, token, "POST", f"/admin/{name}", body={"addr": addr})
         with progress.bar("Moving partitions") as update_progress:
             while True:
                 ring = call(url, token, "GET", "/ring")

@@ -1,7 +1,7 @@
 """The `message-queue` command group, and the helpers that its subcommands share."""
 
 import sys
-from collections.abc import Iterator, Mapping
+from collections.abc import Callable, Iterator, Mapping
 from contextlib import contextmanager, suppress
 from math import isfinite
 from typing import Any, get_args
@@ -110,17 +110,28 @@ def exit_on_client_error(context: str = "") -> Iterator[None]:
 
 
 def call(url: tuple[str, ...], token: Token | None, method: str, path: str, **options: Any) -> Any:
-    """Send an HTTP request and return its decoded response, or print the error and exit.
-
-    PUT and DELETE are sent again after a failover, because repeating them is safe.
-    """
-    options.setdefault("idempotent", method in ("PUT", "DELETE"))
+    """Send an HTTP request and return its decoded response, or print the error and exit."""
     with exit_on_client_error():
         return commands.run_or_exit(
             admin_client.request(
                 url, method, path, token=token, tls=commands.tls_context(), **options
             )
         )
+
+
+def print_list(
+    url: tuple[str, ...], token: Token | None, name: str, print_rows: Callable[[list[Any]], None]
+) -> None:
+    """Print all queues or topics. If some are missing, print the others and exit with an error."""
+
+    async def fetch_and_print() -> None:
+        try:
+            print_rows(await admin_client.list_all(url, name, token, commands.tls_context()))
+        except admin_client.IncompleteListError as error:
+            print_rows(error.rows)
+            commands.fail(str(error), commands.EXIT_UNAVAILABLE)
+
+    commands.run_or_exit(fetch_and_print())
 
 
 async def find_queue(url: tuple[str, ...], token: Token | None, queue: str) -> Any:

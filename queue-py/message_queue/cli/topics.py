@@ -1,13 +1,22 @@
 """The subcommands that manage topics and their subscriptions."""
 
+from functools import partial
 from typing import Any
 
 import click
 
-from message_queue.cli.program import call, confirm, connection_options, main, path_of, yes_option
+from message_queue.cli.program import (
+    call,
+    confirm,
+    connection_options,
+    main,
+    path_of,
+    print_list,
+    yes_option,
+)
 from message_queue.vendor.nodekit.cli import commands, terminal
-from message_queue.vendor.nodekit.client import admin_client
 from message_queue.vendor.nodekit.client.credentials import Token
+from message_queue.vendor.nodekit.formats.strict_json import check_unique_keys
 
 
 @main.command(short_help="List the topics and their subscriptions.")
@@ -17,8 +26,12 @@ def topics(url: tuple[str, ...], token: Token | None, as_json: bool) -> None:
     """List the topics, with one row for each subscribed queue.
 
     PENDING counts the messages that have not reached the queue yet, for example because it is full.
+    The exit code is 69 if some topics cannot be listed, because they have no owner.
     """
-    rows = commands.run_or_exit(admin_client.list_all(url, "topics", token, commands.tls_context()))
+    print_list(url, token, "topics", partial(_print_topics, as_json=as_json))
+
+
+def _print_topics(rows: list[Any], *, as_json: bool) -> None:
     if not as_json:
         rows = [
             {"topic": row["topic"], **subscription}
@@ -101,9 +114,13 @@ def _parse_filter(filters: tuple[str, ...]) -> Any:
     """Convert the values of `--filter` into a filter, or into None if there are none."""
     if len(filters) == 1 and filters[0].lstrip().startswith("{"):
         try:
-            return commands.parse_value(filters[0], as_json=True)
+            value = commands.parse_value(filters[0], as_json=True)
+            check_unique_keys(bytes(value))
         except click.UsageError as error:
             raise click.UsageError(error.message.replace("--json", "--filter", 1)) from None
+        except ValueError as error:
+            raise click.UsageError(f"--filter: {error}. List its conditions together.") from None
+        return value
     conditions: dict[str, list[str]] = {}
     for text in filters:
         name, separator, value = text.partition("=")

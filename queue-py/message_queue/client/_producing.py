@@ -31,6 +31,7 @@ from message_queue.client._deadlines import Deadline
 from message_queue.client.connection import NO_ROOM_STATUSES, StreamConnection
 from message_queue.client.errors import OutcomeUnknown, QueueError, Unavailable
 from message_queue.client.items import Reply, StaleItem
+from message_queue.vendor.nodekit.client.errors import MAY_STILL_RUN
 from message_queue.vendor.nodekit.client.failover import SINGLE_ROUND_TIMEOUT_S
 
 FIRST_PAUSE_S: Final = 0.002
@@ -93,25 +94,27 @@ class Producer:
         deadline = Deadline(self._connection.ticker, deadline_s)
         call = Call(item, repeatable, timeout_s, deadline, self._loop.create_future())
         key = item["op"], name
-        if (line := self._lines.get(key)) is not None:
+        try:
+            if (line := self._lines.get(key)) is not None:
+                line.calls.append(call)
+                if timeout_s != line.timeout_s:  # The deadlines in the line are no longer in order.
+                    line.timeout_s = None
+                    self._enforce_deadline(call)
+                return await call.future
+            line = self._lines[key] = _Line(partition, key, timeout_s)
             line.calls.append(call)
-            if timeout_s != line.timeout_s:  # The deadlines in the line are no longer in order.
-                line.timeout_s = None
-                self._enforce_deadline(call)
-            return await call.future
-        line = self._lines[key] = _Line(partition, key, timeout_s)
-        line.calls.append(call)
-        if len(self._lines) > 1:
+            if len(self._lines) == 1:  # A lone call needs no task.
+                try:
+                    await self._attempt(line, [call], item)
+                except Exception, asyncio.CancelledError, KeyboardInterrupt, SystemExit:
+                    call.future.cancel()
+                    self._continue(line)
+                    raise
             self._continue(line)
             return await call.future
-        try:  # A lone call needs no task.
-            await self._attempt(line, [call], item)
-        except Exception, asyncio.CancelledError, KeyboardInterrupt, SystemExit:
-            call.future.cancel()
-            self._continue(line)
+        except asyncio.CancelledError as cancellation:
+            cancellation.add_note(MAY_STILL_RUN)
             raise
-        self._continue(line)
-        return await call.future
 
     async def wait_closed(self) -> None:
         """Wait until the remaining calls have failed, after the connection was closed."""
@@ -215,7 +218,9 @@ class Producer:
             return
         except QueueError as error:
             is_unknown = isinstance(error, OutcomeUnknown)
-            line.obstacle = Unavailable(f"an earlier message got {error}") if is_unknown else error
+            line.obstacle = (
+                Unavailable(f"an earlier message got {error.args[0]}") if is_unknown else error
+            )
             is_timeout = first.timeout_s and self._loop.time() >= first.deadline.at_s
             for call in batch:
                 call.in_doubt |= is_unknown
@@ -235,7 +240,7 @@ class Producer:
     async def _on_rejected(self, line: _Line, batch: list[Call], reply: Reply) -> None:
         first, has_no_room = batch[0], reply.status in NO_ROOM_STATUSES
         for call in batch:
-            call.in_doubt |= reply.again
+            call.in_doubt |= reply.again or not reply.definite
         if reply.status == 503 and first.timeout_s:  # The time of the first call is up.
             line.obstacle = reply
             _finish(first, reply)
@@ -282,14 +287,18 @@ def _time_out(call: Call) -> None:
 
 
 def _finish(call: Call, outcome: Reply | QueueError) -> None:
-    """End a call. A temporary failure proves nothing if an earlier attempt may have succeeded."""
+    """End a call.
+
+    A rejection proves nothing if an earlier attempt has had no definite response. That attempt may
+    have succeeded, or may arrive when the cause is gone. Only the size of a request cannot change.
+    """
     if call.future.done():
         return
     if isinstance(outcome, QueueError):
-        error = OutcomeUnknown(str(outcome)) if call.in_doubt else copy(outcome)
+        error = OutcomeUnknown(*outcome.args) if call.in_doubt else copy(outcome)
         error.__cause__ = outcome.__cause__
         call.future.set_exception(error)
-    elif call.in_doubt and outcome.status in (503, *NO_ROOM_STATUSES):
+    elif call.in_doubt and outcome.status >= 400 and outcome.status != 413:
         cause = f"{outcome.status} {outcome.body.get('error')}"
         _finish(call, OutcomeUnknown(f"no definite response to {call.item['op']}: {cause}"))
     else:

@@ -168,7 +168,10 @@ class Delivery:
         """Set the remaining duration of the lease. Raise `LeaseLost` if the lease was lost."""
         until_ms = monotonic_ms() + visibility_ms
         self._shorten_lease(until_ms)  # The request may take effect without a response.
-        reply = await self._request("extend", visibility_ms=visibility_ms)
+        # A late copy would undo a later extension. It is harmless only with the duration that the
+        # automatic extensions use anyway.
+        repeatable = visibility_ms == self.visibility_ms
+        reply = await self._extend(repeatable=repeatable, visibility_ms=visibility_ms)
         if reply.status in (404, 409):
             if not self.settled:
                 self.on_receipt_rejected(reply)
@@ -266,7 +269,7 @@ class Delivery:
         """Extend the lease, and trust it again if the server accepts the receipt."""
         started_ms = monotonic_ms()
         visibility_ms = max(self.visibility_ms, self.extended_until_ms - started_ms)
-        reply = await self._request("extend", visibility_ms=visibility_ms, begun=begun)
+        reply = await self._extend(repeatable=True, visibility_ms=visibility_ms, begun=begun)
         if reply.status == 200:
             self.leased_until_ms = started_ms + self.visibility_ms
             # A response that was read late proves nothing about the present, so the confirmation
@@ -338,9 +341,9 @@ class Delivery:
         op, fields = self.abandon(reason, has_failed=has_failed)
         self.settle_in_background(op, **fields)
 
-    async def _request(self, op: str, **fields: Any) -> Reply:
-        item = {"op": op, "message_id": self.id, "receipt": self.receipt, **fields}
-        return await self.session.request(self.partition, item)
+    async def _extend(self, *, repeatable: bool, **fields: Any) -> Reply:
+        item = {"op": "extend", "message_id": self.id, "receipt": self.receipt, **fields}
+        return await self.session.request(self.partition, item, repeatable=repeatable)
 
     def _mark_settled(self) -> None:
         if self.settled:

@@ -34,17 +34,20 @@ class Untrusted(Unavailable):
 
 
 class WrongService(Unavailable):
-    """Raised when the server at the client's URLs is not a node of the message queue.
-
-    A change to a topic or a subscription may still have taken effect, and is safe to repeat.
-    """
+    """Raised when the server at the client's URLs is not a node of the message queue."""
 
 
 class OutcomeUnknown(QueueError):
-    """Raised when no definite response arrived in time. The request may have taken effect.
+    """Raised when no definite response arrived in time.
+
+    The request may have taken effect. It may also still run, even after later requests, because it
+    can wait in a proxy or at a paused node. Repeating the call does not prevent that.
 
     It is safe to retry an ack, or a produce with the same `idempotency_key`.
     """
+
+    def __str__(self) -> str:
+        return f"{super().__str__()}. {node_errors.MAY_STILL_RUN}"
 
 
 class LeaseLost(QueueError):
@@ -61,8 +64,10 @@ class LeaseLost(QueueError):
 
 def from_node_error(error: node_errors.NodeError) -> QueueError:
     """Convert an error of the shared client stack into the queue's own exception."""
+    if not error.definite:
+        return OutcomeUnknown(str(error))
     if isinstance(error, node_errors.UntrustedError):
         return Untrusted(str(error))
     if isinstance(error, node_errors.WrongServiceError):
         return WrongService(str(error))
-    return Unavailable(str(error)) if error.definite else OutcomeUnknown(str(error))
+    return Unavailable(str(error))

@@ -270,7 +270,9 @@ class Message(AsyncOnly):
 
         Raises:
             LeaseLost: The lease was already lost.
-            OutcomeUnknown: No definite response arrived before the timeout.
+            OutcomeUnknown: No definite response arrived, as in a failover. The request is not sent
+                again, because a late copy would undo a later call. The automatic extensions
+                continue.
             Refused: The lease would exceed 12 hours in total.
         """
         visibility_ms = merge_milliseconds("visibility", visibility, visibility_ms)

@@ -36,6 +36,7 @@ from message_queue.vendor.nodekit.client.failover import limits_for
 from message_queue.vendor.nodekit.client.messages import Request, Safety
 from message_queue.vendor.nodekit.client.runtime.async_only import AsyncOnly
 from message_queue.vendor.nodekit.client.settings import read_settings
+from message_queue.vendor.nodekit.client.single_copy import send_once
 from message_queue.vendor.nodekit.formats.json_codec import encode
 
 DEFAULT_TIMEOUT_S = 30.0
@@ -224,7 +225,8 @@ class QueueClient(AsyncOnly):
         while the queue accepts nothing, and shrinks again near the timeout. Different clients are
         not served in a strict order.
 
-        If the call is canceled or interrupted, its retries stop, but the message may be stored.
+        If the call is canceled or interrupted, its retries stop. The message may have been stored,
+        or may still be stored after later ones.
 
         Inside an OpenTelemetry span, the headers `traceparent` and `tracestate` are added, unless
         `headers` has its own `traceparent`. Baggage is not sent.
@@ -256,7 +258,7 @@ class QueueClient(AsyncOnly):
             Refused: The request is invalid (400), forbidden (401 or 403) or too large (413), or a
                 temporary error (429, 503 or 507) lasted until the timeout.
             Unavailable: No node could be reached before the timeout.
-            OutcomeUnknown: The message may or may not have been stored.
+            OutcomeUnknown: The message may have been stored, or may still be stored later.
             TypeError: An argument has a type that JSON cannot represent.
             ValueError: An argument has a value that JSON cannot represent.
         """
@@ -300,8 +302,8 @@ class QueueClient(AsyncOnly):
             ttl: How long the messages are kept before they expire.
             ttl_ms: The same as `ttl`, in milliseconds.
             idempotency_key: If the batch is sent again with the same key within five minutes, its
-                messages are not stored again. Each message is identified by the key and its
-                position, so use a new key for a different batch.
+                messages are not stored again. A batch is identified by the key and its number of
+                messages, not by their bodies, so use a new key for a different batch.
             group_id: Messages with the same group ID are delivered one at a time, in order.
             once: Whether to generate idempotency keys if none is given, so that the client can
                 retry safely.
@@ -340,7 +342,7 @@ class QueueClient(AsyncOnly):
         messages = [{"body": encode_value(body, "body"), **options} for body in list_bodies(bodies)]
         session = self._current_session()
         if key is not None:
-            prefix = hash_batch_key(key)
+            prefix = hash_batch_key(key, len(messages))
             for position, message in enumerate(messages):
                 message["dedupe_id"] = f"{prefix}-{position}"
         elif once:
@@ -501,8 +503,8 @@ class QueueClient(AsyncOnly):
             ttl: How long the copies are kept before they expire.
             ttl_ms: The same as `ttl`, in milliseconds.
             idempotency_key: If the batch is sent again with the same key within five minutes, its
-                messages are not stored again. Each message is identified by the key and its
-                position, so use a new key for a different batch.
+                messages are not stored again. A batch is identified by the key and its number of
+                messages, not by their bodies, so use a new key for a different batch.
             group_id: Messages with the same group ID are delivered one at a time, in order.
             once: Whether to generate idempotency keys if none is given, so that the client can
                 retry safely.
@@ -522,7 +524,9 @@ class QueueClient(AsyncOnly):
             topic: Name of the topic.
 
         Raises:
-            QueueError: The request failed. It is safe to repeat.
+            OutcomeUnknown: The request may have taken effect, or may still run after later calls.
+                The same holds for a canceled call, which logs a warning.
+            QueueError: The request failed for another reason, and had no effect.
         """
         await self._call("PUT", f"/topics/{quote_name(topic, 'topic')}")
 
@@ -535,7 +539,9 @@ class QueueClient(AsyncOnly):
             topic: Name of the topic.
 
         Raises:
-            QueueError: The request failed. It is safe to repeat.
+            OutcomeUnknown: The request may have taken effect, or may still run after later calls.
+                The same holds for a canceled call, which logs a warning.
+            QueueError: The request failed for another reason, and had no effect.
         """
         await self._call("DELETE", f"/topics/{quote_name(topic, 'topic')}")
 
@@ -555,7 +561,9 @@ class QueueClient(AsyncOnly):
 
         Raises:
             Refused: The filter is invalid (400), or the token lacks access to a name (403).
-            QueueError: The request failed for another reason. It is safe to repeat.
+            OutcomeUnknown: The request may have taken effect, or may still run after later calls.
+                The same holds for a canceled call, which logs a warning.
+            QueueError: The request failed for another reason, and had no effect.
         """
         body = encode({"filter": encode_argument(filter, "filter")})
         await self._call("PUT", _subscription_path(topic, queue), body)
@@ -568,7 +576,9 @@ class QueueClient(AsyncOnly):
             queue: Name of the queue. It keeps the messages that it has already received.
 
         Raises:
-            QueueError: The request failed. It is safe to repeat.
+            OutcomeUnknown: The request may have taken effect, or may still run after later calls.
+                The same holds for a canceled call, which logs a warning.
+            QueueError: The request failed for another reason, and had no effect.
         """
         await self._call("DELETE", _subscription_path(topic, queue))
 
@@ -589,15 +599,16 @@ class QueueClient(AsyncOnly):
         return {item["queue"]: item["filter"] for item in description["subscriptions"]}
 
     async def _call(self, method: str, target: str, body: bytes = b"") -> dict[str, Any]:
-        """Send an idempotent HTTP request, and return the body of its successful response."""
+        """Send an HTTP request, and return the body of its successful response."""
         session = self._current_session()
         session.check_usable()
-        request = Request(
-            method, target, Safety.READ if method == "GET" else Safety.IDEMPOTENT, body
-        )
-        limits = limits_for(self._timeout_s)
+        group, limits = session.connection.group, limits_for(self._timeout_s)
         try:
-            response = await session.connection.group.send(request, limits)
+            if method == "GET":
+                response = await group.send(Request(method, target, Safety.READ), limits)
+            else:
+                request = Request(method, target, Safety.ONCE, body)
+                response = await send_once(group, request, limits)
         except NodeError as error:
             raise from_node_error(error) from None
         if response.status >= 400:

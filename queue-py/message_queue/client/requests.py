@@ -28,15 +28,18 @@ def quote_name(name: str, argument: str) -> str:
     return quote(name, safe="")
 
 
-def hash_batch_key(key: str) -> str:
+def hash_batch_key(key: str, message_count: int) -> str:
     """Return the common prefix of the idempotency keys of a batch's messages.
 
     A hash leaves room for each message's position, however long the key is. It also keeps the batch
     "a" from colliding with a single message whose key is "a-0".
+
+    A node deduplicates each message separately. With the count in the prefix, two batches share
+    either all their keys or none, so a batch is never stored in part.
     """
     if not check_name(key, "idempotency_key"):
         raise ValueError("idempotency_key must not be empty")
-    return hashlib.sha256(key.encode()).hexdigest()[:32]
+    return f"{hashlib.sha256(key.encode()).hexdigest()[:32]}-{message_count}"
 
 
 def encode_value(value: Any, argument: str) -> Any:

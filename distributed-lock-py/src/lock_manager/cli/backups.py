@@ -1,6 +1,5 @@
 """The `backup`, `restore` and `raise-tokens` subcommands."""
 
-import secrets
 import sys
 from collections.abc import Iterator
 from pathlib import Path
@@ -83,16 +82,14 @@ def restore(connection: Connection, file: str, min_fencing_token: int | None) ->
         commands.fail(f"cannot read {file}: {error.strerror}", 1)
     document = _parse_backup(data, "standard input" if file == "-" else file)
     parts = list(_split_holds(document.holds))
-    attempt_id = secrets.token_hex(8)
     for number, holds in enumerate(parts, 1):
         body = {
             **msgspec.structs.asdict(document),
             "holds": holds,
             "part": "last" if number == len(parts) else "more",
             "min_fencing_token": min_fencing_token,
-            "request_id": f"{attempt_id}-{number}",
         }
-        result = connection.request("POST", "/admin/restore", body=body, idempotent=True)
+        result = connection.request("POST", "/admin/restore", body=body)
     terminal.echo(
         f"restored {_count_holds(document)}; "
         f"fencing tokens continue at {result['min_fencing_token']}"

@@ -1,7 +1,6 @@
 """The subcommands that show the holders of locks and release their locks."""
 
 import asyncio
-import secrets
 from collections.abc import Iterable, Mapping
 from contextlib import aclosing
 from typing import Any
@@ -103,7 +102,6 @@ def _print_leader(holder: Holder | None, as_json: bool) -> None:
 )
 @click.option(
     "--reason",
-    default="lock-manager release --force",
     metavar="TEXT",
     callback=check_utf8,
     help="The reason that the leader logs for --force.",
@@ -114,7 +112,7 @@ def release(
     client_id: str | None,
     fencing_token: int | None,
     force: bool,
-    reason: str,
+    reason: str | None,
 ) -> None:
     """Release the lock NAME. Select the hold with --client_id, --fencing_token or --force.
 
@@ -123,7 +121,12 @@ def release(
     """
     if force and fencing_token is not None:
         raise click.UsageError("--force cannot be combined with --fencing_token.")
+    if reason is not None and not force:
+        raise click.UsageError("--reason requires --force.")
+    if client_id == "":
+        raise click.BadParameter("must not be empty", param_hint="--client_id")
     if force:
+        reason = "lock-manager release --force" if reason is None else reason
         body = {"lock_name": name, "client_id": client_id, "reason": reason}
         if not connection.request("POST", "/admin/force_release", body=body)["count"]:
             commands.fail(f"{name} is not held{f' by {client_id}' if client_id else ''}", 1)
@@ -132,10 +135,9 @@ def release(
             "lock_name": name,
             "client_id": client_id or _find_holder(connection, name, fencing_token),
             "fencing_token": fencing_token,
-            "request_id": secrets.token_hex(8),
             "revoke": True,  # The holder's keepalives then report the loss.
         }
-        connection.request("POST", "/release", body=request, idempotent=True)
+        connection.request("POST", "/release", body=request)
     terminal.echo(f"released {terminal.escape(name)}")
 
 

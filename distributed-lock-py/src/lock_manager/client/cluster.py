@@ -136,6 +136,8 @@ class Cluster(NodeGroup):
                 raise error_class(str(error), definite=error.definite) from None
             path = request.target.partition("?")[0]
             message = f"no node responded to {path} ({error})"
+            if not error.definite:
+                message += f". {errors.MAY_STILL_RUN}"
             raise Unavailable(message, definite=error.definite) from None
         self.has_responded = True
         return Reply(response.status, response.fields(), response.sent_s)
