@@ -26,6 +26,7 @@ from typing import Annotated, Any, Final
 import msgspec
 from msgspec import Meta, Struct
 
+from message_queue.api.kept_retention import KeptRetention, find_kept_retention
 from message_queue.api.schemas import (
     SettingsBody,
     check_name,
@@ -39,7 +40,6 @@ from message_queue.clock import wall_ms
 from message_queue.core.backup_records import (
     BackupPage,
     BackupRecord,
-    MessageRecord,
     QueueRecord,
     TopicRecord,
 )
@@ -53,6 +53,7 @@ from message_queue.core.operations import (
     ExportPage,
     NewMessage,
     Response,
+    ShowQueue,
     Subscribe,
     TopicPosition,
     Transfer,
@@ -102,10 +103,12 @@ class Restored(Struct, frozen=True):
     Attributes:
         status: The result of the request. Example: "restored"
         expired: The number of messages that were skipped because their TTL had ended. Example: 0
+        kept_retentions: The existing queues whose retention is longer than that of their record.
     """
 
     status: str
     expired: int
+    kept_retentions: list[KeptRetention]
 
 
 class _Cursor(Struct, array_like=True):
@@ -192,9 +195,13 @@ class BackupHandlers:
             _check_record(record)
         now_ms, expired = wall_ms(), 0
         by_queue: dict[str, dict[int, NewMessage]] = {}
+        kept_retentions: list[KeptRetention] = []
         for position, record in enumerate(body.records, body.offset + 1):
-            if not isinstance(record, MessageRecord):
-                await self._declare(record)
+            if isinstance(record, TopicRecord):
+                await self._declare_topic(record)
+            elif isinstance(record, QueueRecord):
+                if (kept := await self._declare_queue(record)) is not None:
+                    kept_retentions.append(kept)
             elif (message := record.to_message(now_ms)) is None:
                 expired += 1
             else:
@@ -212,16 +219,23 @@ class BackupHandlers:
         ]
         for response in await asyncio.gather(*map(self._service.execute, transfers)):
             _require_success(response)
-        request.respond(msgspec.json.encode(Restored("restored", expired)))
+        request.respond(msgspec.json.encode(Restored("restored", expired, kept_retentions)))
 
-    async def _declare(self, record: QueueRecord | TopicRecord) -> None:
+    async def _declare_queue(self, record: QueueRecord) -> KeptRetention | None:
+        settings = record.settings
+        stats = await self._service.execute(ShowQueue(record.queue, with_configured=True))
+        if stats.status != 404:
+            _require_success(stats)
+        if (kept := find_kept_retention(stats, settings.retention_ms)) is not None:
+            settings = msgspec.structs.replace(settings, retention_ms=kept.retention_ms)
+        # Skip the check for dead-letter cycles. A queue that is not restored yet has default
+        # settings, which can form a cycle that the complete backup does not have.
+        configure = Configure(record.queue, msgspec.json.encode(settings))
+        _require_success(await self._service.execute(configure))
+        return kept
+
+    async def _declare_topic(self, record: TopicRecord) -> None:
         service = self._service
-        if isinstance(record, QueueRecord):
-            # Skip the check for dead-letter cycles. A queue that is not restored yet has default
-            # settings, which can form a cycle that the complete backup does not have.
-            changes = msgspec.json.encode(record.settings)
-            _require_success(await service.execute(Configure(record.queue, changes)))
-            return
         _require_success(await service.execute(ConfigureTopic(record.topic, {**record.attributes})))
         subscribes = [Subscribe(record.topic, *item) for item in record.subscriptions.items()]
         for response in await asyncio.gather(*map(service.execute, subscribes)):
@@ -304,7 +318,8 @@ def backup_routes(handlers: BackupHandlers) -> tuple[Route, ...]:
                 507: "Disk full",
             },
             description="Send the records of a backup in order, one request at a time. A request "
-            "that repeats `run` and `offset` stores no message twice.",
+            "that repeats `run` and `offset` stores no message twice. An existing queue keeps its "
+            "retention if that is longer than the record's.",
             body_example={
                 "run": 4711,
                 "offset": 0,

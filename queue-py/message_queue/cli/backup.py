@@ -9,6 +9,7 @@ import os
 import secrets
 import time
 from collections.abc import Iterator
+from contextlib import suppress
 from pathlib import Path
 from tempfile import SpooledTemporaryFile
 from typing import TYPE_CHECKING, Any, BinaryIO, Final
@@ -45,7 +46,7 @@ _CHECK_BITS: Final = 22
 
 
 class _Cluster:
-    """The requests of one backup or restore, all of which can be repeated safely."""
+    """The requests of one backup or restore."""
 
     def __init__(self, urls: tuple[str, ...], token: Token | None) -> None:
         self._urls = urls
@@ -59,21 +60,16 @@ class _Cluster:
         return {row["queue"]: row["ready"] + row["in_flight"] + row["delayed"] for row in rows}
 
     async def request(self, method: str, path: str, **options: Any) -> Any:
-        """Send a request, and retry it for up to `OUTAGE_TIMEOUT_S`."""
+        """Send a request. Retry it for up to `OUTAGE_TIMEOUT_S`, unless it may still run."""
         deadline_s = time.monotonic() + OUTAGE_TIMEOUT_S
+        tls = commands.tls_context()
         while True:
             try:
                 return await admin_client.request(
-                    self._urls,
-                    method,
-                    path,
-                    token=self._token,
-                    tls=commands.tls_context(),
-                    idempotent=True,
-                    **options,
+                    self._urls, method, path, token=self._token, tls=tls, **options
                 )
-            except admin_client.UnavailableError:
-                if time.monotonic() > deadline_s:
+            except admin_client.UnavailableError as error:
+                if not error.definite or time.monotonic() > deadline_s:
                     raise
             await asyncio.sleep(RETRY_S)
 
@@ -111,7 +107,9 @@ def backup(url: tuple[str, ...], token: Token | None, force: bool, file: str) ->
 
     async def save(writer: BackupWriter) -> None:
         cluster = _Cluster(url, token)
-        total = sum((await cluster.message_counts()).values())
+        total = 0
+        with suppress(admin_client.IncompleteListError):  # Only the progress bar needs the total.
+            total = sum((await cluster.message_counts()).values())
         query: dict[str, str] = {}
         with progress.bar("Saving") as update, SpooledTemporaryFile(MAX_HELD_BYTES) as spool:
             merger = PageMerger(spool)
@@ -155,8 +153,13 @@ def restore(
     """Load the backup in FILE into a running cluster of any size.
 
     The whole file is checked first. Its settings and subscriptions replace existing ones with the
-    same names. The messages get new IDs. A queue accepts them even beyond its max_length, and the
-    cluster can have any replication factor.
+    same names, except that an existing queue keeps a longer retention, with a warning. The messages
+    get new IDs. A queue accepts them even beyond its max_length, and the cluster can have any
+    replication factor.
+
+    If a request gets no definite response, as in a failover, the command exits with 69. Continue
+    with --resume. That request may still run later, and then sets its settings and subscriptions
+    again.
 
     Queues keep their settings, including SQS attributes and tags. Topics keep their subscriptions,
     and the messages that a subscriber has not received yet. Messages keep their bodies, headers,
@@ -172,6 +175,7 @@ def restore(
     Windows PowerShell 5 changes the encoding of piped text, so use files or cmd there, for `backup`
     too.
     """
+    from message_queue.api.kept_retention import KeptRetention
     from message_queue.cli.backup_file import InvalidBackupError
     from message_queue.core.backup_records import MessageRecord
 
@@ -199,7 +203,10 @@ def restore(
         with progress.bar("Restoring") as update:
             for batch in _batches(source, contents):
                 body = {"run": run_number, "offset": offset, "records": msgspec.to_builtins(batch)}
-                expired += (await cluster.request("POST", "/admin/restore", body=body))["expired"]
+                result = await cluster.request("POST", "/admin/restore", body=body)
+                expired += result["expired"]
+                for kept in msgspec.convert(result.get("kept_retentions", []), list[KeptRetention]):
+                    terminal.echo(terminal.escape(f"warning: {kept}"), error=True)
                 offset += len(batch)
                 messages += sum(isinstance(record, MessageRecord) for record in batch)
                 update(messages, contents.messages)

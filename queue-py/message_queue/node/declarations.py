@@ -16,6 +16,7 @@ from typing import Any
 import msgspec
 from msgspec import Struct
 
+from message_queue.api.kept_retention import find_kept_retention
 from message_queue.api.schemas import SettingsBody, SubscriptionBody, check_name
 from message_queue.core.delivery.message import default_settings, is_fifo
 from message_queue.core.operations import (
@@ -209,10 +210,13 @@ class DeclaringService(NodeService):
                 queue,
                 target,
             )
+        response = await self.execute(ShowQueue(queue, with_configured=True))
+        if response.status not in (200, 404):
+            return response
+        if (kept := find_kept_retention(response, changes.get("retention_ms"))) is not None:
+            log.warning("--queues_file: %s", kept)
+            changes = {name: value for name, value in changes.items() if name != "retention_ms"}
         if "sqs" in changes:
-            response = await self.execute(ShowQueue(queue))
-            if response.status not in (200, 404):
-                return response
             if response.status == 404:
                 defaults = dict(attributes.NEW_QUEUE_SETTINGS)
                 if changes.get("max_deliveries") or changes.get("dead_letter"):
