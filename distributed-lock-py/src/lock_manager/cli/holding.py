@@ -132,10 +132,13 @@ def hold_and_exit(
 
     If the lock cannot be acquired or is lost, print why and exit with the corresponding code.
     """
+    action = "acquire"
 
     async def main(runner: subprocesses.CommandRunner) -> int:
+        nonlocal action
         client = connection.create_client()
         async with client, _acquire(client, options) as handle:
+            action = "release"
             lock = HeldLock(options, client.client_id, handle)
             watcher = start_restarting("revocations", lambda: lock.watch_for_revocation(client))
             try:
@@ -168,7 +171,7 @@ def hold_and_exit(
             commands.fail(
                 f"{name} is in use {f'with --limit {limit}' if limit else 'without --limit'}", 1
             )
-        fail_with(f"acquire {name!r}", error)
+        fail_with(f"{action} {name!r}", error)
     subprocesses.exit_with(exit_code)
 
 

@@ -73,6 +73,7 @@ class LockHandle(Wrapped[handles.LockHandle]):
 
         Raises:
             LeaseLost: The lock had been lost, so another client may have held it in the meantime.
+            Refused: The cluster has rejected the release, so the lock is still held.
             RuntimeError: The hold was already released.
         """
         hold, self._hold = self._hold, None
@@ -80,7 +81,7 @@ class LockHandle(Wrapped[handles.LockHandle]):
             self._inner.release()  # This raises, unless a decorated coroutine has the hold.
         else:
             hold.was_released_by_handle = True
-            hold.release(report_loss=True)
+            hold.release(report_failure=True)
 
     def wait_lost(self, timeout: Duration | None = None) -> bool:
         """Wait until the lock is lost or released.
@@ -117,7 +118,7 @@ class _ThreadHold(Hold[ThreadClaim, LockHandle]):
 
     guard: object = None
 
-    def release(self, *, report_loss: bool) -> None:
+    def release(self, *, report_failure: bool) -> None:
         """End the hold, and release its locks unless another hold shares them."""
         claim = self.claim
         try:
@@ -127,8 +128,8 @@ class _ThreadHold(Hold[ThreadClaim, LockHandle]):
         except BaseException:
             self.abandon()
             raise
-        if report_loss and self.handle.lost and claim.session.is_in_own_process:
-            raise lease_lost(self.handle.names)
+        if report_failure and claim.session.is_in_own_process:
+            self.handle.inner()._check_released()
 
     def abandon(self) -> None:
         """End the hold in any state. Its locks are released in the background."""
@@ -260,13 +261,14 @@ class Lock(LookupTarget):
 
         Raises:
             LeaseLost: The lock had been lost, so another client may have held it in the meantime.
+            Refused: The cluster has rejected the release, so the lock is still held.
             AmbiguousHold: The caller has no hold, and an exclusive lock has a lost and a newer one.
             RuntimeError: The lock is not held.
         """
         caller = self._caller(calling_frame())
         while (hold := self._select(caller, is_reading=False)) is not None:
             if hold.lock_holds.take(hold):
-                hold.release(report_loss=True)
+                hold.release(report_failure=True)
                 return
         raise not_held()
 
@@ -291,7 +293,7 @@ class Lock(LookupTarget):
         if hold.is_active:
             hold.handle.inner()._mark_if_interrupted(error)
         if not hold.was_released_by_handle:
-            hold.release(report_loss=exc_type is None)
+            hold.release(report_failure=exc_type is None)
 
     __exit__ = PairedExit(_exit)
 
@@ -303,7 +305,7 @@ class Lock(LookupTarget):
     def _release_save(self) -> list[_ThreadHold]:
         holds = self._holds_for_condition(calling_frame())
         for hold in reversed(holds):
-            hold.release(report_loss=hold is holds[0])
+            hold.release(report_failure=hold is holds[0])
         return holds
 
     def _acquire_restore(self, holds: list[_ThreadHold]) -> None:

@@ -128,6 +128,15 @@ def lease_lost(names: tuple[str, ...]) -> LeaseLost:
     return LeaseLost(f"lost the lease on {', '.join(names)}")
 
 
+def release_refused(names: list[str], status: int, body: dict[str, Any]) -> Refused:
+    """Return the error for locks whose release the cluster has rejected."""
+    detail = (
+        f"could not release {', '.join(names)}, which stays held until its lease, if any, expires. "
+        "Release it with `lock-manager release`"
+    )
+    return Refused(status, body | {"detail": detail})
+
+
 def client_closed() -> RuntimeError:
     """Return the error for an acquire that the client's `close` has ended."""
     return RuntimeError("this LockClient was closed")

@@ -91,6 +91,13 @@ class LockHandle:
             await claim.wait_until(lambda: claim.is_released or self.lost, timeout_s)
         return self.lost
 
+    def _check_released(self) -> None:
+        """Raise an error if an ended hold was lost, or if the cluster has rejected its release."""
+        if self.lost:
+            raise lease_lost(self.names)
+        if self._lease is not None and self._lease.release_error is not None:
+            raise self._lease.release_error
+
     def _mark_if_interrupted(self, error: BaseException | None) -> None:
         """Report a loss if `error` may end the block while a thread is still doing its work."""
         # A timeout or a task group ends only the wait for a thread, and not its work.

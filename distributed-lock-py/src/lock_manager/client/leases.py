@@ -4,6 +4,7 @@ import math
 from collections.abc import Callable, Mapping
 from typing import Any
 
+from lock_manager.client.errors import Refused
 from lock_manager.vendor.nodekit.client.runtime import forking
 from lock_manager.vendor.nodekit.system.clock import seconds
 
@@ -42,6 +43,7 @@ class Lease:
         self.block_ended = False  # Once the caller's block has ended, expiry is no longer a loss.
         self.open_releases = 0  # How many attempts to release the locks have not finished.
         self.released_count = 0  # How many locks the finished attempts have released.
+        self.release_error: Refused | None = None  # Set if the cluster has rejected a release.
         self._clock = clock
         self._lost = False
 

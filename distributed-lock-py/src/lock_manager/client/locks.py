@@ -78,8 +78,7 @@ class _Release(Coroutine[Any, Any, None]):
 
     def __await__(self) -> Generator[Any]:
         yield from self.wait().__await__()
-        if self._handle.lost:
-            raise lease_lost(self._handle.names)
+        self._handle._check_released()
 
     _steps = functools.cached_property(__await__)
 
@@ -235,7 +234,9 @@ class Lock(LookupTarget, AsyncOnly):
 
         Returns:
             An awaitable that finishes when the cluster has released the lock. It raises `LeaseLost`
-            if the lock had been lost. The release also completes if the result is not awaited.
+            if the lock had been lost, and `Refused` if the cluster rejects the release. The release
+            also completes if the result is not awaited. If no node responds for 5 s, the awaitable
+            finishes with a warning in the log, and the client keeps trying until it is closed.
 
         Raises:
             AmbiguousHold: The caller has no hold, and an exclusive lock has a lost and a newer one.
@@ -276,8 +277,10 @@ class Lock(LookupTarget, AsyncOnly):
             and hold.canceler.canceled_task is asyncio.current_task()
         )
         is_own_cancellation = was_canceled_by_loss and isinstance(error, asyncio.CancelledError)
-        if is_own_cancellation or is_closed_by_loop or (error is None and hold.handle.lost):
+        if is_own_cancellation or is_closed_by_loop:
             raise lease_lost(hold.handle.names) from None
+        if error is None:
+            hold.handle._check_released()
 
     __aexit__ = PairedExit(_exit)
 
@@ -338,8 +341,7 @@ class Lock(LookupTarget, AsyncOnly):
                 handle = hold.handle
                 await hold.release().wait()
                 del hold  # It refers to this frame.
-            if handle.lost:
-                raise lease_lost(spec.names)
+            handle._check_released()
 
         wrapper = guarded_generator if inspect.isasyncgenfunction(function) else guarded
         return cast("F", functools.wraps(function)(wrapper))

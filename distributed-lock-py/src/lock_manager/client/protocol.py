@@ -19,6 +19,7 @@ from lock_manager.client.errors import (
     Unavailable,
     lease_lost,
     raise_for_response,
+    release_refused,
 )
 from lock_manager.client.identity import derive_client_id
 from lock_manager.client.leases import Lease
@@ -37,6 +38,8 @@ RELEASE_TIMEOUT_S = 5.0
 RETRY_PAUSE_S = 0.5  # The pause after an error that a retry is unlikely to fix.
 MAX_LISTED_LOCKS = 500  # This keeps an acquire below 1 MiB, even with the longest names.
 REPLY_RETENTION_S = 300.0  # Half the time for which the cluster remembers a request ID.
+# A release can expect 409 (lock not held) and 422 (request ID reused).
+_RELEASED_STATUSES = (200, 409, 422)
 
 log = logging.getLogger(__name__)
 
@@ -275,7 +278,7 @@ class LockProtocol:
         # The background thread may take over from a caller, and each finds the locks gone that the
         # other has released. Only the last one to finish knows whether a lock was lost.
         lease.open_releases += 1
-        count = await self._release_tokens(lease.owner, lease.tokens, keep_trying=keep_trying)
+        count = await self._release_tokens(lease, keep_trying=keep_trying)
         lease.released_count += count
         lease.open_releases -= 1
         if not lease.open_releases and lease.released_count < len(lease.tokens):
@@ -300,18 +303,21 @@ class LockProtocol:
             return rejection.body.get("status") == "lost"
         return acquisition.request_body is not None
 
-    async def _release_tokens(
-        self, owner: str, tokens: Mapping[str, int], *, keep_trying: bool = True
-    ) -> int:
-        """Release the locks in `tokens`, and return how many of them were still held.
+    async def _release_tokens(self, lease: Lease, *, keep_trying: bool) -> int:
+        """Release the locks of a grant, and return how many of them were still held.
 
         Each release includes its fencing token, so a delayed release cannot affect a later grant of
         the same lock.
         """
-        held_count = 0
-        for name, token in tokens.items():
-            reply = await self._release(owner, name, keep_trying=keep_trying, fencing_token=token)
+        held_count, unreleased_names = 0, []
+        for name, token in lease.tokens.items():
+            reply = await self._release(
+                lease.owner, name, keep_trying=keep_trying, fencing_token=token
+            )
             held_count += reply.status != 409
+            if reply.status not in _RELEASED_STATUSES:
+                unreleased_names.append(name)
+                lease.release_error = release_refused(unreleased_names, reply.status, reply.body)
         return held_count
 
     async def _release_remaining(
@@ -345,8 +351,7 @@ class LockProtocol:
         body = {"lock_name": name, "client_id": owner, "request_id": request.key, **fields}
         reply = await self._post_until_decided("/release", body, name, keep_trying=keep_trying)
         request.close(reply.status)
-        # 409 (lock not held) and 422 (request ID reused) are expected, so they are not logged.
-        if reply.status not in (200, 409, 422):
+        if reply.status not in _RELEASED_STATUSES:
             log.warning("could not release %s: %s", name, reply.body.get("error"))
         return reply
 
