@@ -2,6 +2,7 @@
 
 import time
 from collections.abc import Callable, Sequence
+from functools import partial
 from itertools import permutations
 from typing import Any
 
@@ -17,13 +18,13 @@ from message_queue.cli.program import (
     find_queue,
     main,
     path_of,
+    print_list,
     to_json_line,
     yes_option,
 )
 from message_queue.core.ids import parse_id
 from message_queue.vendor.nodekit.cli import commands, progress, terminal
 from message_queue.vendor.nodekit.cli.commands import combine_options
-from message_queue.vendor.nodekit.client import admin_client
 from message_queue.vendor.nodekit.client.arguments import to_milliseconds
 from message_queue.vendor.nodekit.client.credentials import Token
 from message_queue.vendor.nodekit.formats.json_codec import unquote_json
@@ -56,15 +57,16 @@ def queues(url: tuple[str, ...], token: Token | None, as_json: bool, queue: str 
 
     In a queue that was working, messages can wait for 15 seconds before a cause appears. A consumer
     that has crashed counts until its leases expire.
+
+    The exit code is 69 if some queues cannot be listed, because they have no owner.
     """
-    if queue is None:
-        tls = commands.tls_context()
-        rows = commands.run_or_exit(admin_client.list_all(url, "queues", token, tls))
-    else:
-        rows = [call(url, token, "GET", path_of("queues", queue))]
     counts = ("queue", "ready", "in_flight", "delayed", "dead", "owner")
     activity = ("arrived", "acked", "failed", "consumers", "cause")
-    terminal.print_table(counts + activity, rows, always_json=as_json)
+    print_rows = partial(terminal.print_table, counts + activity, always_json=as_json)
+    if queue is None:
+        print_list(url, token, "queues", print_rows)
+    else:
+        print_rows([call(url, token, "GET", path_of("queues", queue))])
 
 
 def _setting_option[F: Callable[..., Any]](
@@ -335,12 +337,15 @@ def redrive(
     0, because a restart forgets empty queues without settings. With --id, it fails.
 
     The command waits until the redrive has ended or has moved nothing for 5 seconds. The status
-    "redriving" means that the command has not seen the end. The redrive continues in the cluster
-    even if this command exits.
+    "redriving" means that the command has not seen the end, and its exit code is then 1. The
+    redrive continues in the cluster even if this command exits.
     """
+    if message_id is not None and limit is not None:
+        raise click.UsageError("--id moves one message, so it cannot be combined with --max.")
     body = {"max": limit} if message_id is None else {"id": message_id}
     row = call(url, token, "POST", path_of("queues", queue, "redrive"), body=body)
     total = row["remaining"] + row["messages"]
+    expected = 1 if message_id else min(total, limit or total)
     names = (row["queue"], queue)
     if not total and not any(commands.run_or_exit(find_queue(url, token, name)) for name in names):
         # This must not be an error. A restart or a change of owner forgets a drained queue without
@@ -354,14 +359,15 @@ def redrive(
     last_progress_s = time.monotonic()
     with progress.bar("Redriving") as update_progress:
         while row["status"] == "redriving" and time.monotonic() < last_progress_s + REDRIVE_STALL_S:
-            update_progress(row["messages"], min(total, limit or total))
+            update_progress(row["messages"], expected)
             time.sleep(POLL_INTERVAL_S)
             stats = call(url, token, "GET", path_of("queues", row["queue"]))
             remaining = stats["ready"] + stats["in_flight"] + stats["delayed"]
             # An owner reports no progress if it took over after the redrive's end.
+            moved = max(row["messages"], total - remaining)
             update = stats.get("redrive") or {
-                "status": "redriving" if remaining else "redriven",
-                "messages": max(row["messages"], total - remaining),
+                "status": "redriving" if remaining and moved < expected else "redriven",
+                "messages": moved,
             }
             if update["messages"] > row["messages"]:
                 last_progress_s = time.monotonic()
@@ -371,6 +377,12 @@ def redrive(
         [row | {"moved": row["messages"]}],
         always_json=as_json,
     )
+    if row["status"] == "redriving":
+        raise click.ClickException(
+            f"The redrive has moved nothing for {REDRIVE_STALL_S:g} s, for example because the "
+            f"target queue is full. Messages remaining in {terminal.escape(row['queue'])}: "
+            f"{row['remaining']}. The redrive continues in the cluster."
+        )
     if row["status"] == "incomplete":
         raise click.ClickException(
             "Some dead letters may remain, because the redrive had to skip too many other messages "

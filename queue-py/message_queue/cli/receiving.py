@@ -30,6 +30,7 @@ from message_queue.vendor.nodekit.client.settings import SharedUrls
 from message_queue.vendor.nodekit.formats.json_codec import unquote_json
 
 MAX_PREFETCH = 100
+MAX_PEEKED = 1000
 # Windows and Linux limit each environment variable, and macOS limits their total size.
 MAX_VARIABLE_BYTES = {"win32": 32_767, "darwin": 900 << 10}.get(sys.platform, 128 << 10)
 CHECK_TIMEOUT_S = 4.0
@@ -72,20 +73,36 @@ class _Inbox:
         Raises:
             QueueError: The cluster cannot serve the queue.
         """
+        stats = await self._get(self._path)
+        if stats and stats["ready"]:
+            await asyncio.wait([self.arrival], timeout=FAILOVER_S)
+        return not self.arrival.done()
+
+    async def count_delayed(self, message_ids: set[str]) -> int:
+        """Return how many of these messages are delayed, or may be among those that a peek omits.
+
+        Raises:
+            QueueError: The cluster cannot serve the queue.
+        """
+        query = {"state": "delayed", "max": str(MAX_PEEKED)}
+        if not (message_ids and (page := await self._get(f"{self._path}/peek", query))):
+            return 0
+        listed_ids = message_ids.intersection(message["id"] for message in page["messages"])
+        return min(len(message_ids), len(listed_ids) + int(page.get("omitted", 0)))
+
+    async def _get(self, path: str, query: dict[str, str] | None = None) -> Any:
+        """Return the body of a response, or None if the queue does not exist."""
         admin_client.service.set("message_queue")
         try:
-            stats = await admin_client.request(
-                self._urls, "GET", self._path, timeout_s=CHECK_TIMEOUT_S
+            return await admin_client.request(
+                self._urls, "GET", path, query=query, timeout_s=CHECK_TIMEOUT_S
             )
         except admin_client.RejectedError as error:
             if error.status != 404:
                 raise Refused(error.status, error.body) from None
+            return None
         except NodeError as error:
             raise from_node_error(error) from None
-        else:
-            if stats["ready"]:
-                await asyncio.wait([self.arrival], timeout=FAILOVER_S)
-        return not self.arrival.done()
 
     async def aclose(self) -> None:
         """Stop waiting, and give back a message that has arrived but was not taken."""
@@ -208,7 +225,8 @@ def _headers_variable(message: Message) -> str:
     "--idle",
     "idle_s",
     type=Seconds(0.1),
-    help="Exit when no command is running and no message has arrived for this many seconds.",
+    help="Exit when no command is running and no message has arrived for this many seconds. The "
+    "exit code is 1 if a message that has failed in this worker still awaits its retry.",
 )
 @click.argument("queue")
 @click.argument(
@@ -251,19 +269,25 @@ def work(
     """  # noqa: D301 - click's \b marker needs a regular string
 
     async def serve(runner: subprocesses.CommandRunner) -> int:
-        worker = _Worker(runner, argv)
+        worker = _Worker(runner, argv, idle_s)
         async with QueueClient(url, token=token, tls=commands.tls_context()) as client:
             try:
                 async with (
                     asyncio.TaskGroup() as group,
                     _subscribe(client, queue, jobs, retry_s) as inbox,
                 ):
-                    await worker.dispatch(inbox, idle_s, group)
+                    await worker.dispatch(inbox, group)
             except asyncio.CancelledError:
                 if not runner.last_signal:
                     raise
         if worker.start_failure is not None:
             commands.fail(str(worker.start_failure), worker.start_failure.exit_code)
+        if worker.pending_retries:
+            commands.fail(
+                f"failed messages that still await a retry: {worker.pending_retries}. Run the "
+                "worker again later, or make --idle longer than the delay of --retry",
+                1,
+            )
         return 0
 
     with exit_on_client_error():
@@ -307,14 +331,22 @@ class _Worker:
 
     Attributes:
         start_failure: Why the command could not be started, if that has happened.
+        pending_retries: The number of this worker's failed messages that awaited a retry when it
+            ended for being idle.
     """
 
-    def __init__(self, runner: subprocesses.CommandRunner, argv: tuple[str, ...]) -> None:
+    def __init__(
+        self, runner: subprocesses.CommandRunner, argv: tuple[str, ...], idle_s: float | None
+    ) -> None:
         self.start_failure: subprocesses.CannotStart | None = None
+        self.pending_retries = 0
         self._runner = runner
         self._argv = argv
+        self._idle_s = idle_s
+        self._failed_ids: set[str] = set()
+        """With `idle_s`, the messages that were nacked and have not arrived here again."""
 
-    async def dispatch(self, inbox: _Inbox, idle_s: float | None, group: asyncio.TaskGroup) -> None:
+    async def dispatch(self, inbox: _Inbox, group: asyncio.TaskGroup) -> None:
         """Start a task in `group` for each message.
 
         Return after a stop signal, when the command cannot be started, or when the worker has had
@@ -327,12 +359,16 @@ class _Worker:
                 events: list[asyncio.Future[Any]] = [inbox.arrival, stop_signal, *jobs]
                 finished, _ = await asyncio.wait(
                     events,
-                    timeout=None if jobs else idle_s,
+                    timeout=None if jobs else self._idle_s,
                     return_when=asyncio.FIRST_COMPLETED,
                 )
                 jobs -= finished
-                if not finished and await inbox.is_really_empty():
-                    return
+                if not finished:
+                    # In the other order, both checks would miss a retry that is due between them.
+                    pending_retries = await inbox.count_delayed(self._failed_ids)
+                    if await inbox.is_really_empty():
+                        self.pending_retries = pending_retries
+                        return
                 if stop_signal.done() or self.start_failure is not None:
                     return
                 if inbox.arrival.done():
@@ -342,6 +378,7 @@ class _Worker:
 
     async def _process(self, message: Message) -> None:
         """Run the command. Failing to settle one message must not stop the other commands."""
+        self._failed_ids.discard(message.id)
         try:
             await self._run_and_settle(message)
         except QueueError as error:
@@ -383,4 +420,6 @@ class _Worker:
             terminal.echo(
                 f"{message.id}: exit code {exit_code}, attempt {message.attempt}", error=True
             )
+            if self._idle_s is not None:
+                self._failed_ids.add(message.id)
             await delivery.fail(_describe_exit(exit_code))

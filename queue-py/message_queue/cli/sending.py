@@ -40,7 +40,7 @@ _message_options = combine_options(
         "headers",
         multiple=True,
         metavar="NAME=VALUE",
-        help="Add a header to the message. Can be repeated.",
+        help="Add a header to the message. Can be repeated with other names.",
     ),
     click.option(
         "--delay",
@@ -147,11 +147,9 @@ def _send(
     **options: Any,
 ) -> None:
     """Read the messages, and pass them to `send_one` or `send_many` with a client and options."""
-    if not all("=" in header for header in headers):
-        raise click.UsageError("--header must have the form NAME=VALUE")
     if lines and (body is not None or key is not None):
         raise click.UsageError("--lines cannot be combined with BODY or --dedupe-id")
-    options["headers"] = dict(header.partition("=")[::2] for header in headers)
+    options["headers"] = _parse_headers(headers)
     with (
         exit_on_client_error(),
         QueueClient(url, token=token, tls=commands.tls_context()) as client,
@@ -163,6 +161,19 @@ def _send(
         for available_lines in read_lines(cast("BufferedIOBase", sys.stdin.buffer).read1):
             for batch in _split_into_batches(available_lines, as_json, batch_limit):
                 _send_lines(partial(send_many, client, **options), list(batch.items()))
+
+
+def _parse_headers(texts: tuple[str, ...]) -> dict[str, str]:
+    """Convert the values of `--header` into a message's headers, or report a usage error."""
+    headers: dict[str, str] = {}
+    for text in texts:
+        name, separator, value = text.partition("=")
+        if not (name and separator):
+            raise click.UsageError("--header must have the form NAME=VALUE")
+        if name in headers:
+            raise click.UsageError(f"--header names {name!r} twice. Give each header one value.")
+        headers[name] = value
+    return headers
 
 
 def _send_lines(send: Callable[[list[Any]], None], lines: list[tuple[int, Any]]) -> None:

@@ -390,3 +390,53 @@ async def test_inspection_shows_the_cause_and_prints_reasons_as_text(cluster: Cl
     _, row = (await run(cluster, "peek", "stuck.dead", "--state=in_flight")).stdout.splitlines()
     assert row.isprintable()
     assert "[2Jinput" in row
+
+
+@pytest.mark.parametrize(
+    ("arguments", "reason"),
+    [
+        (["send", "twice", "job", "--header=a=1", "--header=a=2"], "'a' twice"),
+        (["publish", "twice", "job", "--header=a=1", "--header=a=1"], "'a' twice"),
+        (["send", "twice", "job", "--header==1"], "NAME=VALUE"),
+        (["subscribe", "twice", "twice", '--filter={"a": [1], "a": [2]}'], "duplicate key 'a'"),
+        (["redrive", "twice", "--id=b-1a2b3c4d000400-1-1604", "--max=2"], "--max"),
+    ],
+)
+async def test_option_that_would_be_ignored_is_rejected(
+    cluster: Cluster, arguments: list[str], reason: str
+) -> None:
+    result = await run(cluster, *arguments)
+    assert (result.exit_code, reason in result.stderr) == (2, True)
+    assert (await run(cluster, "queues", "twice")).exit_code == 1
+
+
+@pytest.mark.parametrize(
+    ("queue", "settings", "options", "exit_code"),
+    [
+        ("retried", [], [], 1),
+        ("grouped", [], ["--group=g"], 1),
+        ("exhausted", ["--max-deliveries=1"], [], 0),
+    ],
+)
+async def test_idle_worker_fails_only_if_its_retries_are_pending(
+    cluster: Cluster, queue: str, settings: list[str], options: list[str], exit_code: int
+) -> None:
+    await rows(cluster, "create", queue, *settings)
+    await run(cluster, "send", queue, "scheduled", "--delay=3600")
+    await run(cluster, "send", queue, "--lines", *options, text="good\nbad\n")
+    job = (sys.executable, "-c", "exit(input() == 'bad')")
+    worker = await spawn(cluster, "work", "--idle=0.5", "--retry=3000", queue, *job)
+    _, errors = await worker.communicate()
+    assert (worker.returncode, b"await a retry: 1." in errors) == (exit_code, bool(exit_code))
+
+
+async def test_redrive_fails_unless_it_has_seen_the_end(
+    cluster: Cluster, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    await fail_all(cluster, "tight", "tight.dead", 5)
+    await rows(cluster, "configure", "tight", "--max-length=2")
+    assert (await rows(cluster, "redrive", "tight", "--max=2"))[0]["status"] == "redriven"
+    monkeypatch.setattr("message_queue.cli.queues.REDRIVE_STALL_S", 0.1)
+    result = await run(cluster, "redrive", "tight")
+    assert result.exit_code == 1
+    assert "tight.dead: 3. The redrive continues" in result.stderr
