@@ -34,7 +34,11 @@ class Untrusted(Unavailable):
 
 
 class WrongService(Unavailable):
-    """Raised when the server at the client's URLs is not a node of the message queue."""
+    """Raised when the server at the client's URLs is not a node of the message queue.
+
+    If that server may have passed a change to a topic or a subscription on, the message states that
+    the request may still run.
+    """
 
 
 class OutcomeUnknown(QueueError):
@@ -64,10 +68,8 @@ class LeaseLost(QueueError):
 
 def from_node_error(error: node_errors.NodeError) -> QueueError:
     """Convert an error of the shared client stack into the queue's own exception."""
-    if not error.definite:
-        return OutcomeUnknown(str(error))
     if isinstance(error, node_errors.UntrustedError):
         return Untrusted(str(error))
     if isinstance(error, node_errors.WrongServiceError):
         return WrongService(str(error))
-    return Unavailable(str(error))
+    return Unavailable(str(error)) if error.definite else OutcomeUnknown(str(error))

@@ -38,7 +38,8 @@ SALVAGED_FILE = "salvaged.json"
 DATA_FILES = (DATABASE_FILE, WAL_FILE, f"{DATABASE_FILE}-shm", COMMITS_FILE)
 _STAGING = "staging"
 _STAGED_FILES = (*DATA_FILES, f"{DATABASE_FILE}-journal", IDENTITY_FILE)
-_is_temporary_file = re.compile(rf"({COMMITS_FILE}|{IDENTITY_FILE})(\.\w+)?\.new").fullmatch
+# What a crash in `write_durably` leaves. Up to 0.8.0, the name had no first dot and no random part.
+_is_temporary_file = re.compile(rf"\.?({COMMITS_FILE}|{IDENTITY_FILE})(\.[0-9a-f]+)?\.new").fullmatch
 
 
 def has_data_files(path: Path) -> bool:

@@ -214,7 +214,7 @@ def test_foreign_staging_is_rejected_and_unchanged(
 
 def test_leftovers_of_an_incomplete_staged_store_are_deleted(tmp_path: Path) -> None:
     (tmp_path / "staging").mkdir()
-    for name in ("raft.sqlite3", "raft.sqlite3-wal", "commits.new", "identity.json.0a1b2c3d.new"):
+    for name in ("raft.sqlite3", "raft.sqlite3-wal", "commits.new", ".identity.json.0a1b.new"):
         (tmp_path / "staging" / name).touch()
     reopen(tmp_path)
     assert not (tmp_path / "staging").exists()
