@@ -26,7 +26,6 @@ from typing import Annotated, Any, Final
 import msgspec
 from msgspec import Meta, Struct
 
-from message_queue.api.kept_retention import KeptRetention, find_kept_retention
 from message_queue.api.schemas import (
     SettingsBody,
     check_name,
@@ -45,6 +44,7 @@ from message_queue.core.backup_records import (
 )
 from message_queue.core.delivery.inbox import RESTORE_SOURCE
 from message_queue.core.ids import WireLsn, lsn_from_wire
+from message_queue.core.kept_retention import KeptRetention, find_kept_retention
 from message_queue.core.operations import (
     MAX_BATCH,
     Configure,

@@ -175,9 +175,9 @@ def restore(
     Windows PowerShell 5 changes the encoding of piped text, so use files or cmd there, for `backup`
     too.
     """
-    from message_queue.api.kept_retention import KeptRetention
     from message_queue.cli.backup_file import InvalidBackupError
     from message_queue.core.backup_records import MessageRecord
+    from message_queue.core.kept_retention import KeptRetention
 
     name = "standard input" if file == STANDARD_STREAM else file
 

@@ -16,9 +16,9 @@ from typing import Any
 import msgspec
 from msgspec import Struct
 
-from message_queue.api.kept_retention import find_kept_retention
 from message_queue.api.schemas import SettingsBody, SubscriptionBody, check_name
 from message_queue.core.delivery.message import default_settings, is_fifo
+from message_queue.core.kept_retention import find_kept_retention
 from message_queue.core.operations import (
     ConfigureTopic,
     Response,

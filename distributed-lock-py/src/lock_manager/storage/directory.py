@@ -39,7 +39,7 @@ DATA_FILES = (DATABASE_FILE, WAL_FILE, f"{DATABASE_FILE}-shm", COMMITS_FILE)
 _STAGING = "staging"
 _STAGED_FILES = (*DATA_FILES, f"{DATABASE_FILE}-journal", IDENTITY_FILE)
 # What a crash in `write_durably` leaves. Up to 0.8.0, the name had no first dot and no random part.
-_is_temporary_file = re.compile(rf"\.?({COMMITS_FILE}|{IDENTITY_FILE})(\.[0-9a-f]+)?\.new").fullmatch
+_TEMPORARY_FILE = re.compile(rf"\.?({COMMITS_FILE}|{IDENTITY_FILE})(\.[0-9a-f]+)?\.new")
 
 
 def has_data_files(path: Path) -> bool:
@@ -104,7 +104,7 @@ def _is_staged_file(file: Path) -> bool:
             checked_json.decode(file.read_bytes(), Identity)
         except msgspec.DecodeError, UnicodeDecodeError:
             return False
-    return file.name in _STAGED_FILES or bool(_is_temporary_file(file.name))
+    return file.name in _STAGED_FILES or bool(_TEMPORARY_FILE.fullmatch(file.name))
 
 
 def install_staged_store(path: Path) -> Path | None:
