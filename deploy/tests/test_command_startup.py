@@ -42,6 +42,7 @@ COMMAND_MODULES = {
     ("lock_manager", ("backup", "restore")): "api.backup api.schemas core.locks.commands "
     "vendor.nodekit.http.errors vendor.nodekit.http.json_body",
     ("message_queue", ("backup", "restore")): "core.backup_records core.delivery.message "
+    "core.kept_retention "
     "core.messages core.operations core.pass_through core.sequence_sets",
     ("secure_store", ("token",)): "core.access.lineage core.access.token_quotas "
     "core.access.tokens core.keyspace.changes",

@@ -153,11 +153,19 @@ def test_body_may_end_when_connection_closes(connect):
         assert [send().body, send().body] == [BODY, BODY]
 
 
-@pytest.mark.parametrize("response", [b"", RESPONSE[:-1], b"HTTP/1.1 200 OK\r\n", b"SSH-2.0-x\r\n"])
-def test_incomplete_response_has_unknown_outcome(connect, response):
+@pytest.mark.parametrize(
+    ("response", "error_class"),
+    [
+        (b"", UnavailableError),
+        (RESPONSE[:-1], UnavailableError),
+        (b"HTTP/1.1 200 OK\r\n", UnavailableError),
+        (b"SSH-2.0-x\r\n", WrongServiceError),
+    ],
+)
+def test_incomplete_response_has_unknown_outcome(connect, response, error_class):
     with scripted(response, RESPONSE, closes=True) as server:
         send = connect(server.address)
-        with pytest.raises(UnavailableError, match=r"closed|HTTP") as raised:
+        with pytest.raises(error_class, match=r"closed|HTTP") as raised:
             send()
         assert not raised.value.definite
         assert send().body == BODY
