@@ -14,6 +14,7 @@ from message_queue.client.delivery import Delivery, delivered_decoder
 from message_queue.client.errors import QueueError
 from message_queue.client.items import Reply
 from message_queue.client.leases import Consumer, LeaseKeeper
+from message_queue.core.operations import GENERATED_ID_PREFIX
 from message_queue.core.placement.ring import partition_of
 from message_queue.vendor.nodekit.client.runtime import forking
 from message_queue.vendor.nodekit.client.runtime.stalls import ResponseTimeout
@@ -64,7 +65,7 @@ class Session:
         """IDs of messages whose processing was canceled while this client stayed open."""
         self._closing: asyncio.Task[None] | None = None
         # Each session has its own prefix, so that forked copies of a client never share a key.
-        self._key_prefix = secrets.token_hex(8)
+        self._key_prefix = GENERATED_ID_PREFIX + secrets.token_hex(8)
         self._key_counter = 0
 
     @property

@@ -163,6 +163,19 @@ async def test_late_copy_of_a_message_is_not_stored(connect, relay, http, name, 
     assert await read_state(http, name) == before
 
 
+@pytest.mark.parametrize("suffix", ["/messages", ""], ids=["purge", "delete"])
+@pytest.mark.parametrize("method", DEDUPLICATED)
+async def test_late_copy_of_a_message_does_not_undo_a_purge(
+    connect, relay, http, name, method, suffix
+):
+    relay.hold(is_data_frame)
+    await call(connect(), method, DEDUPLICATED[method], name)
+    await read_state(http, name)
+    assert (await http.request("DELETE", f"/queues/{name}{suffix}")).status == 200
+    relay.release()
+    assert (await read_state(http, name))["ready"] == 0
+
+
 @pytest.mark.parametrize("method", DEDUPLICATED)
 async def test_canceled_message_is_stored_once_if_repeated_with_its_key(
     connect, cancel, relay, http, name, method, module

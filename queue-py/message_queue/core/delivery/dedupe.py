@@ -34,6 +34,8 @@ class MarkGroup(Struct, eq=False, gc=False):
     """The cluster time at which the dedupe IDs may be used again."""
     ids: int = 0
     """The number of dedupe IDs."""
+    has_chosen_id: bool = False
+    """Whether any ID lacks `GENERATED_ID_PREFIX`, so that an application may use it again."""
     base_lsn: int = 0
     """The log sequence number (LSN) from which the offsets of the IDs' messages count."""
     lsn: int = 0
@@ -132,12 +134,15 @@ class DedupeWindow:
             expired.append(self._order.popleft())
         return self.remove(expired)
 
-    def groups_of(self, queue: str, upto: int) -> list[MarkGroup]:
-        """Return the groups of a queue that are stored with LSNs up to `upto`. O(groups)."""
+    def groups_to_purge(self, queue: str, upto: int) -> list[MarkGroup]:
+        """Return the groups that a purge of a queue's LSNs up to `upto` removes. O(groups).
+
+        Generated IDs stay, because a late copy of a request would otherwise undo the purge.
+        """
         return [
             group
             for group in self._groups.values()
-            if group.queue == queue and 0 < group.lsn <= upto
+            if group.queue == queue and group.has_chosen_id and 0 < group.lsn <= upto
         ]
 
     def remove(self, groups: list[MarkGroup]) -> list[int]:

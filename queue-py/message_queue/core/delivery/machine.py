@@ -76,6 +76,7 @@ from message_queue.core.delivery.results import (
 )
 from message_queue.core.ids import id_bytes, ids_of, message_id, pack_lsn
 from message_queue.core.operations import (
+    GENERATED_ID_PREFIX,
     MAX_BATCH,
     Configure,
     Extend,
@@ -220,7 +221,7 @@ class PartitionMachine:
         self,
         lsn: int,
         queue: str,
-        marks: Iterable[tuple[str, int, bool]],
+        marks: Sequence[tuple[str, int, bool]],
         until_ms: int,
         now_ms: int,
     ) -> None:
@@ -230,6 +231,7 @@ class PartitionMachine:
             until_ms = now_ms + DEDUPE_WINDOW_MS
         group = self.dedupe_window.start_group(queue, until_ms)
         group.base_lsn = group.lsn = lsn
+        group.has_chosen_id = not all(mark[0].startswith(GENERATED_ID_PREFIX) for mark in marks)
         keys = [(dedupe_key(queue, name, moved), -distance) for name, distance, moved in marks]
         self.dedupe_window.restore(group, keys)
 
@@ -373,7 +375,7 @@ class PartitionMachine:
     def purge(self, token: int, op: Purge, now_ms: int) -> None:
         """Start removing a queue's messages and dedupe IDs, and its settings if `op.delete`."""
         self.queues.purges.begin(op.queue)
-        groups = self.dedupe_window.groups_of(op.queue, self.committed_lsn)
+        groups = self.dedupe_window.groups_to_purge(op.queue, self.committed_lsn)
         progress = PurgeProgress(token, op, self.committed_lsn, groups)
         self._purge_slice(progress, now_ms)
 

@@ -25,7 +25,7 @@ from message_queue.core.delivery.message import (
 )
 from message_queue.core.delivery.results import Result
 from message_queue.core.ids import unpack_lsn
-from message_queue.core.operations import NewMessage, Produce, Purge
+from message_queue.core.operations import GENERATED_ID_PREFIX, NewMessage, Produce, Purge
 from message_queue.core.replication import AckDraft, Draft, PutDraft, RunDraft, SetDraft
 from message_queue.core.sequence_sets import SequenceSet, Spans
 
@@ -139,6 +139,8 @@ class ProduceBatch(Struct, eq=False):
                 if self.mark_group is None:
                     self.mark_group = window.start_group(queue, now_ms + DEDUPE_WINDOW_MS)
                 window.add(key, self.mark_group, count)
+                if not message.dedupe_id.startswith(GENERATED_ID_PREFIX):
+                    self.mark_group.has_chosen_id = True
                 self.marks.append((count, message.dedupe_id, message.moved))
             if (message_key := meta_key(message)) != run_key:
                 run_key = message_key

@@ -3,6 +3,8 @@
 Each operation has an integer token, under which the harness returns its response.
 """
 
+import pytest
+
 from message_queue.api.responses import render_optional
 from message_queue.core.delivery.dedupe import is_all_duplicates
 from message_queue.core.delivery.machine import PartitionMachine
@@ -100,6 +102,20 @@ def test_is_all_duplicates() -> None:
     assert not is_all_duplicates(
         Produce("other", op.messages), harness.machine.dedupe_window, NOW_MS
     )
+
+
+@pytest.mark.parametrize("delete", [False, True])
+def test_purge_keeps_generated_dedupe_ids(delete: bool) -> None:
+    harness = Harness()
+    for token, dedupe_id in enumerate(("~~generated", "chosen")):
+        harness.produce(token, dedupe_id)
+        harness.store()
+    harness.machine.purge(2, Purge("q", delete=delete), NOW_MS)
+    harness.store()
+    harness.produce(3, "~~generated")
+    harness.produce(4, "chosen")
+    responses = harness.store()
+    assert [status(responses[token]) for token in (3, 4)] == [200, 201]
 
 
 def test_purge_keeps_dedupe_ids_of_uncommitted_messages() -> None:
