@@ -6,7 +6,7 @@ from typing import Any
 
 from mesi_cache.core.step import Unavailable
 from mesi_cache.log_labels import redact_long_key
-from mesi_cache.vendor.nodekit.client.errors import PicklableError
+from mesi_cache.vendor.nodekit.client.errors import MAY_STILL_RUN, PicklableError
 from mesi_cache.vendor.nodekit.client.redaction import Redacted
 
 
@@ -51,7 +51,7 @@ class CacheUnavailable(CacheError):
     failed_keys: Sequence[str] = ()
 
     def __init__(self, answer: Unavailable, key: str) -> None:
-        outcome = "" if answer.definite else " (the call may have taken effect, or may still do so)"
+        outcome = "" if answer.definite else f". {MAY_STILL_RUN}"
         super().__init__(f"{redact_long_key(key)!r}: {answer.reason}{outcome}")
         self.definite = answer.definite
         self.key = key

@@ -5,7 +5,7 @@ from typing import Any
 
 from .messages import Response
 
-MAY_STILL_RUN = "The request may have taken effect, or may still run, even after later requests."
+MAY_STILL_RUN = "The request may have taken effect, or may still run later."
 """The end of each message that reports an unknown outcome."""
 
 # OpenSSL's reasons for a handshake that can never succeed with the client's settings.

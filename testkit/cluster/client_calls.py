@@ -20,7 +20,7 @@ def public_methods(*classes: type) -> set[str]:
     return {
         name
         for each in classes
-        for name, _ in inspect.getmembers(each, inspect.isfunction)
+        for name, _ in inspect.getmembers(each, callable)
         if not name.startswith("_")
     }
 

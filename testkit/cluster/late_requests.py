@@ -80,8 +80,3 @@ class LateRequests(HoldingRelay):
         while self._held_clients:
             with suppress(OSError):  # The client has reset the connection already.
                 self._held_clients.pop().shutdown(socket.SHUT_WR)
-
-
-def public_methods(client_class: type) -> set[str]:
-    """Return the names of a client's methods, each of which a test must classify."""
-    return {name for name, _ in inspect.getmembers(client_class, callable) if name[0] != "_"}

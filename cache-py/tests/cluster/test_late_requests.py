@@ -9,7 +9,8 @@ import pytest
 from cache_support.processes import LONG_LEASE, argv, wait_for_backups
 from mesi_cache import CacheClient, CacheUnavailable, blocking
 from testkit.cluster import Cluster, until, until_blocking
-from testkit.cluster.late_requests import Ending, LateRequests, public_methods
+from testkit.cluster.client_calls import public_methods
+from testkit.cluster.late_requests import Ending, LateRequests
 
 pytestmark = [pytest.mark.cluster, pytest.mark.full]
 

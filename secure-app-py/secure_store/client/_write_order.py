@@ -8,7 +8,8 @@ late copy of that write.
 from collections.abc import Awaitable, Callable, Collection
 
 from secure_store.client._login import ClientToken
-from secure_store.client.errors import MAY_STILL_RUN, Refused, Unavailable
+from secure_store.client.errors import Refused, Unavailable
+from secure_store.vendor.nodekit.client.errors import MAY_STILL_RUN
 from secure_store.vendor.nodekit.client.unresolved import UnresolvedWrites
 
 # With 401 or 403, the token cannot write. With 422, the write was applied or superseded. With 400,
@@ -61,7 +62,7 @@ class WriteOrder:
                     await self._cancel(earlier_key)
             except (Refused, Unavailable) as error:
                 if not (isinstance(error, Refused) and error.status in _FINAL_STATUSES):
-                    reason = str(error).removesuffix(MAY_STILL_RUN)
+                    reason = str(error).removesuffix(f". {MAY_STILL_RUN}")
                     raise Unavailable(
                         f"not sent, because an earlier write could still replace it: {reason}",
                         definite=True,

@@ -2,9 +2,7 @@
 
 from typing import Any
 
-from secure_store.vendor.nodekit.client.errors import PicklableError
-
-MAY_STILL_RUN = " (the request may have taken effect, or may still do so)"
+from secure_store.vendor.nodekit.client.errors import MAY_STILL_RUN, PicklableError
 
 
 class SecureError(PicklableError):
@@ -24,7 +22,7 @@ class Refused(SecureError):
     def __init__(self, status: int, body: dict[str, Any], *, definite: bool = True) -> None:
         parts = (status, body.get("error", "refused"), body.get("field"), body.get("detail"))
         message = ": ".join(str(part) for part in parts if part)
-        super().__init__(message if definite else message + MAY_STILL_RUN)
+        super().__init__(message if definite else f"{message}. {MAY_STILL_RUN}")
         self.status = status
         self.body = body
         self.definite = definite

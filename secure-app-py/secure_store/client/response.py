@@ -6,7 +6,6 @@ from typing import Any, NoReturn
 import msgspec
 
 from secure_store.client.errors import (
-    MAY_STILL_RUN,
     Conflict,
     Forbidden,
     NotFound,
@@ -15,6 +14,7 @@ from secure_store.client.errors import (
     Unavailable,
     WrongService,
 )
+from secure_store.vendor.nodekit.client.errors import MAY_STILL_RUN
 from secure_store.vendor.nodekit.client.messages import Response
 from secure_store.vendor.nodekit.formats.json_codec import decode_raw_fields
 
@@ -87,7 +87,7 @@ def raise_for_status(response: Response, *, is_read: bool) -> None:
         # The nodes do not remember a request that has changed nothing, so a delayed attempt is
         # executed again, and may then find the key or the version.
         reason = f"a retry was rejected with {fields.get('error', response.status)!r}"
-        message = f"{reason}, but an earlier attempt got no response{MAY_STILL_RUN}"
+        message = f"{reason}, but an earlier attempt got no response. {MAY_STILL_RUN}"
         raise Unavailable(message, definite=False)
     if is_throttled_token(response):
         error_class = Unauthenticated

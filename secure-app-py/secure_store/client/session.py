@@ -31,7 +31,6 @@ from typing import Literal
 from secure_store.client._login import ClientToken, FileLogin, is_failed_login
 from secure_store.client._write_order import WriteOrder
 from secure_store.client.errors import (
-    MAY_STILL_RUN,
     Refused,
     SecureError,
     Unavailable,
@@ -438,7 +437,7 @@ def _is_foreign_not_found(response: Response) -> bool:
 def _convert_error(error: errors.NodeError) -> SecureError:
     if isinstance(error, errors.UntrustedError):
         return Untrusted(str(error))
-    message = str(error) if error.definite else f"{error}{MAY_STILL_RUN}"
+    message = str(error) if error.definite else f"{error}. {errors.MAY_STILL_RUN}"
     if isinstance(error, errors.MisconfiguredError):
         # The general advice for a server without TLS does not apply, because every node uses TLS.
         message = message.replace(". Use an http:// URL", ", so it is not a secure-store node")

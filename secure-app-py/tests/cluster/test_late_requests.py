@@ -11,7 +11,8 @@ import pytest
 from secure_store import NotFound, SecureClient, Trust, Unavailable, blocking
 from store_support.cluster import DEADLINE_S
 from store_support.shared_pair import ADMIN_TOKEN, running_store
-from testkit.cluster.late_requests import Ending, LateRequests, public_methods
+from testkit.cluster.client_calls import public_methods
+from testkit.cluster.late_requests import Ending, LateRequests
 
 pytestmark = [pytest.mark.cluster, pytest.mark.full]
 

@@ -123,8 +123,6 @@ def release(
         raise click.UsageError("--force cannot be combined with --fencing_token.")
     if reason is not None and not force:
         raise click.UsageError("--reason requires --force.")
-    if client_id == "":
-        raise click.BadParameter("must not be empty", param_hint="--client_id")
     if force:
         reason = "lock-manager release --force" if reason is None else reason
         body = {"lock_name": name, "client_id": client_id, "reason": reason}
