@@ -46,7 +46,8 @@ class Routing:
 
     def explain_missing_replica(self) -> str:
         """Return the remedy for a write that has failed because the replica is unreachable."""
-        return status.explain_missing_replica(self._state, self._config)
+        cause = status.explain_witness_change(self._state, self._config, monotonic_ms())
+        return cause or status.explain_missing_replica(self._state, self._config)
 
     def conflict(self) -> str:
         """Return the error for writes while the availability is `CONFLICT`."""

@@ -26,6 +26,7 @@ RESTART_EFFECTS = (
     Availability.WAITING.value,
     AWAITING_IN_STEP,
 )
+_FORCE = ("promote", "--force")
 
 
 def availability(state: PairState, now_ms: int) -> Availability:
@@ -56,7 +57,32 @@ def describe_availability(state: PairState, config: Config, now_ms: int) -> str:
     if current is Availability.EMPTY and config.initial_role is Role.UNJOINED:
         address = config.url.removeprefix("https://")
         return f"{reason}. If it is a new single node, restart it with --peers={address}"
+    if current is Availability.NO_LEASE and (
+        cause := explain_witness_change(state, config, now_ms)
+    ):
+        return f"{reason}. {cause}"
     return reason
+
+
+def explain_witness_change(state: PairState, config: Config, now_ms: int) -> str:
+    """Return the cause and the remedy if a change of the witness blocks this primary, or ""."""
+    if not state.degraded:
+        return ""
+    failover, desired = state.failover, state.desired
+    if desired.witness_pending and not holds_lease(state, now_ms):
+        return (
+            "The replica was lost while the pair was changing its witness, so it may still take "
+            f"over. Start the replica at {config.replica or desired.peer_url}. If that node is "
+            f"lost, make sure that it is stopped, and run {config.online_command(*_FORCE)}"
+        )
+    verdict = failover.recent_verdict(now_ms)
+    is_replaced = verdict is not None and verdict.record.witness_id != desired.witness_id
+    if desired.failover_armed and (is_replaced or not failover.has_witness):
+        return (
+            "This primary needs its previous replica or its previous witness. If both of their "
+            f"directories are lost, run {config.online_command(*_FORCE)}"
+        )
+    return ""
 
 
 def explain_missing_replica(state: PairState, config: Config) -> str:
@@ -124,17 +150,12 @@ def readiness_warnings(
         return [
             f"This replica cannot reach the primary {state.desired.peer_id}, so writes fail. "
             "Start the primary, or promote this node if the primary is lost: "
-            f"run {config.online_command('promote', '--force')}."
+            f"run {config.online_command(*_FORCE)}."
         ]
     if state.degraded and not rejection_reason(state, now_ms):
         return [NOT_IN_STEP]
-    verdict, desired = state.failover.recent_verdict(now_ms), state.desired
-    is_witness_replaced = verdict is not None and verdict.record.witness_id != desired.witness_id
-    if state.degraded and desired.failover_armed and is_witness_replaced:
-        return [
-            "This primary needs its previous replica or its previous witness. If both of their "
-            f"directories are lost, run {config.online_command('promote', '--force')}."
-        ]
+    if cause := explain_witness_change(state, config, now_ms):
+        return [f"{cause}."]
     if state.degraded and rejection_reason(state, now_ms).startswith(NO_REPLICA):
         return [f"{explain_missing_replica(state, config)}."]
     if lacks_replica_flag(state, config):

@@ -8,8 +8,12 @@ from unittest import mock
 import pytest
 
 from secure_store import Entry, WrongService
+from secure_store.core.replication import lease
+from secure_store.core.replication.effects import Effects
+from secure_store.core.replication.pair import PairState
+from secure_store.core.replication.witness import WitnessRecord
 from secure_store.witness import server as witness_server
-from secure_store.witness.record_file import COPY_NAME
+from secure_store.witness.record_file import COPY_NAME, save_record
 from store_support.simulated_pair import FROM_PRIMARY, PORT, SimulatedPair, simulated
 
 pytestmark = [pytest.mark.sim, pytest.mark.full]
@@ -308,3 +312,86 @@ async def test_redirect_names_the_replicas_full_disk(pair: SimulatedPair) -> Non
     response = await pair.set(pair.b, "k", 2)
     assert response.status == 421
     assert "its own disk" in response.json["detail"]
+
+
+async def kill_replica_at_proposal(pair: SimulatedPair) -> None:
+    """Kill the replica when the primary proposes a witness, before the replica can store it."""
+    proposals = []
+
+    def report_replica(state: PairState, effects: Effects, replica_id: str, **changes: object):
+        real_report_replica(state, effects, replica_id, **changes)
+        if changes.get("witness_pending"):
+            proposals.append(changes)
+            pair.loop.call_soon(pair.b.kill)
+
+    real_report_replica = lease.report_replica
+    with mock.patch.object(lease, "report_replica", report_replica):
+        await pair.until(lambda: proposals)
+
+
+@pytest.mark.parametrize("is_new_pair", [True, False])
+@simulated(has_witness=True, is_started=False)
+async def test_primary_continues_if_replica_fails_during_first_enrollment(
+    pair: SimulatedPair, is_new_pair: bool
+) -> None:
+    a, b = pair.nodes
+    if not is_new_pair:
+        flags = {node: dict(node.flags) for node in pair.nodes}
+        for node in pair.nodes:
+            del node.flags["witness"], node.flags["witness_cert"]
+        await pair.start()
+        await pair.stop(a, b)
+        a.flags, b.flags = flags[a], flags[b]
+    for host in pair.hosts:
+        host.start()
+    await kill_replica_at_proposal(pair)
+    await pair.until_written(a, "k", 1, FAILOVER_S)
+    await pair.stop(a)
+    a.start()
+    await pair.until_written(a, "k", 2, FAILOVER_S)
+
+    assert await pair.start() is a
+    a.kill()
+    await pair.until_written(b, "other", 1, GUARANTEED_FAILOVER_S)
+    assert await pair.read(b, "k") == 2
+
+
+@pytest.mark.parametrize("remedy", ["start the replica", "force"])
+@simulated(has_witness=True)
+async def test_interrupted_replacement_of_witness_names_its_remedies(
+    pair: SimulatedPair, remedy: str
+) -> None:
+    a = pair.a
+    pair.witness.erase()
+    pair.witness.start()
+    await kill_replica_at_proposal(pair)
+    held_write = await pair.set(a, "k", 1)
+    await asyncio.sleep(10)
+    for reply in (held_write, await pair.set(a, "k", 1), await pair.get(a, "/get?key=k")):
+        assert reply.status == 503
+        for text in ("changing its witness", pair.url(pair.b), "promote --force"):
+            assert text in reply.json["reason"]
+    assert a.has_logged("changing its witness")
+    assert a.has_logged("promote --force")
+
+    if remedy == "force":
+        assert (await pair.promote(a, force=True)).status == 200
+    else:
+        pair.b.start()
+    await pair.until_written(a, "k", 2, GUARANTEED_FAILOVER_S)
+    assert await pair.start() is a
+
+
+@simulated(has_witness=True)
+async def test_witness_with_a_later_epoch_is_not_enrolled(pair: SimulatedPair) -> None:
+    """The witness has elected the replica, which did not take over. The pair then adds it again."""
+    a = pair.a
+    record = json.loads((pair.witness.directory / "witness.json").read_text())
+    pair.witness.erase()
+    pair.witness.directory.mkdir(exist_ok=True)
+    save_record(pair.witness.directory, WitnessRecord("used", record["cluster_id"], 2, "b"))
+    pair.witness.start()
+    await pair.until(lambda: a.has_logged("start it with an empty directory"))
+    assert (await pair.set(a, "k", 1)).status == 200
+    pair.witness.erase()
+    assert await pair.start() is a

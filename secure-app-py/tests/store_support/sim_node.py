@@ -9,6 +9,7 @@ A log record is "decided" once it is committed and visible to reads. A "link" is
 the state machine identifies a connection.
 """
 
+from types import ModuleType
 from typing import Any
 
 from secure_store.core.replication import machine
@@ -45,7 +46,7 @@ from secure_store.core.replication.pair import PairState
 from secure_store.core.replication.records import EMPTY_LOG, Position, Record
 from store_support.invariants import check_chain
 from store_support.sim_streams import Reset, Segment, Stream, Syn
-from store_support.sim_witness import WITNESS, WitnessPacket
+from store_support.sim_witness import WitnessPacket
 from testkit.sim import Disk, Host
 
 TICK_MS = 50
@@ -57,8 +58,10 @@ LOG_RETENTION = 12
 class SimNode:
     """The state machine of one node, with a simulated disk and simulated links."""
 
-    def __init__(self, host: Host, harness: Any) -> None:
+    def __init__(self, host: Host, harness: Any, witness: str, core: ModuleType = machine) -> None:
         self.host = host
+        self.witness = witness  # The process that --witness names, or "".
+        self.core = core  # The state machine, which may be that of an earlier release.
         self.harness = harness
         self.peer = "B" if host.name == "A" else "A"
         self.state: PairState
@@ -86,7 +89,7 @@ class SimNode:
         check_chain(durable.cluster_id, disk.log())
         settings = self.harness.settings
         self.undecided = list(log)
-        self.state, effects = machine.start(
+        self.state, effects = self.core.start(
             node_id=self.host.name,
             url=self.host.name,
             durable=durable,
@@ -100,7 +103,7 @@ class SimNode:
             fresh_cluster_id=f"cluster-{self.incarnation:x}",
             genesis=b"genesis",
             now_ms=self.host.now_ms(),
-            has_witness=settings.has_witness,
+            has_witness=bool(self.witness),
         )
         self.stepping = True
         self.run(effects)
@@ -230,7 +233,7 @@ class SimNode:
             return
         self.stepping = True
         while self.events:
-            self.run(machine.step(self.state, self.events.pop(0)))
+            self.run(self.core.step(self.state, self.events.pop(0)))
         self.stepping = False
 
     def run(self, effects: Effects) -> None:
@@ -243,7 +246,7 @@ class SimNode:
                 segment = Segment(stream.connection, stream.sent, message)
                 self.host.send(self.peer, segment)
         for request in effects.witness:
-            self.host.send(WITNESS, WitnessPacket(self.incarnation, request))
+            self.host.send(self.witness, WitnessPacket(self.incarnation, request))
         for link, _ in effects.close:
             stream = self.streams.get(link)
             if stream is not None:

@@ -13,6 +13,7 @@ from secure_store.core.replication.pair import PairState
 from secure_store.core.replication.records import Record
 from store_support.invariants import check_early_sends, check_node, check_pair
 from store_support.sim_node import SimNode
+from store_support.sim_witness import WITNESS
 from testkit.sim import TIMED_OUT, Harness, Host, World
 
 
@@ -46,7 +47,7 @@ class PairHarness(Harness[SimNode]):
         self.read_seq = 0  # The highest sequence number that a primary has made readable.
 
     def build(self, host: Host) -> SimNode:
-        return SimNode(host, self)
+        return SimNode(host, self, WITNESS if self.settings.has_witness else "")
 
     def pair(self) -> dict[str, SimNode]:
         """Return the running nodes, without the witness."""

@@ -11,6 +11,7 @@ from secure_store.core.access.policy import PolicyError
 from secure_store.core.keyspace import kv, plan
 from secure_store.core.keyspace.token_capacity import LimitExceededError
 from secure_store.core.replication.admission import NO_REPLICA
+from secure_store.core.replication.lease import NO_LEASE
 from secure_store.core.replication.pair import REPLICA_TIMED_OUT
 from secure_store.vendor.nodekit.http.errors import ApiError
 from secure_store.vendor.nodekit.sessions import SupersededError
@@ -66,6 +67,8 @@ def _write_error(message: str, service: Service, *, is_definite: bool) -> ApiErr
     error = ApiError(503, message, headers=RETRY_HEADERS, definite=is_definite)
     if message.startswith((NO_REPLICA, REPLICA_TIMED_OUT)):
         error.details["reason"] = service.routing.explain_missing_replica()
+    elif message == NO_LEASE:  # The lease has expired while the write was waiting.
+        error.details["reason"] = service.routing.describe_availability()
     return error
 
 

@@ -85,7 +85,8 @@ class DurableState(msgspec.Struct, frozen=True, forbid_unknown_fields=True, omit
     # clear it, so the nodes must then agree again.
     witness_id: str = ""
     # On the primary: the replica has not confirmed that it has stored `witness_id`. Until it does,
-    # the primary neither renews a lease nor claims an epoch at any witness.
+    # the primary neither renews a lease nor claims an epoch at any witness. It can therefore
+    # continue alone only if `failover_armed` was clear at the proposal.
     witness_pending: bool = False
     # On the primary: a witness may list the replica as in step, so the primary needs a lease. It
     # is set before the replica is reported, and cleared only after the witness has withdrawn it.

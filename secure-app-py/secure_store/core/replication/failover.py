@@ -2,10 +2,11 @@
 
 `witness.py` has the witness's side, and `lease.py` the rules that bind the primary.
 
-**Agreement.** The nodes rely only on the witness whose ID both have stored. The primary proposes a
-witness when both nodes reach it and the replica is in step. Until the replica has stored the ID,
-the primary uses no witness at all. A witness that has lost its data has a new ID, so its verdicts
-count only after a new agreement, which proves that the pair has a single primary.
+**Enrollment.** The nodes rely only on the witness whose ID both have stored. The primary proposes a
+witness when both nodes reach it, the replica is in step, and the witness is known to list no
+replica. A proposal therefore does not arm failover. Until the replica has stored the ID, the
+primary uses no witness at all. A witness that has lost its data has a new ID, so its verdicts count
+only after a new enrollment. DESIGN.md has the safety argument.
 
 **Arming.** When the replica is in step, the primary reports that to the witness.
 
@@ -35,6 +36,7 @@ from secure_store.core.replication.witness import (
     Outcome,
     Renew,
     Verdict,
+    WitnessRecord,
     WitnessRequest,
 )
 
@@ -99,7 +101,7 @@ def _build_request(state: PairState, now_ms: int) -> WitnessRequest:
     return Inquire(now_ms)
 
 
-# Agreement and arming
+# Enrollment and arming
 
 
 def _update_report(state: PairState, effects: Effects, now_ms: int) -> None:
@@ -110,19 +112,31 @@ def _update_report(state: PairState, effects: Effects, now_ms: int) -> None:
         return
     witness_id = _usable_witness_id(state, now_ms)
     do_both_reach_it = bool(witness_id) and witness_id == failover.replica_witness_id
-    if witness_id == desired.witness_id:
-        if witness_id and (revision := _forgotten_revision(state)):
-            save_state(state, effects, witness_revision=revision + 1)
-        elif do_both_reach_it and desired.witness_replica != desired.peer_id:
+    if witness_id and (revision := _forgotten_revision(state)):
+        save_state(state, effects, witness_revision=revision + 1)
+    elif witness_id == desired.witness_id:
+        if do_both_reach_it and desired.witness_replica != desired.peer_id:
             # The witness has now seen this replica's directory, and recognizes any earlier one.
             lease.report_replica(state, effects, desired.peer_id, failover_armed=True)
-        return
     # A primary without --witness proposes to use none. A witness that is merely unreachable stays.
-    if do_both_reach_it or not failover.has_witness:
+    elif (do_both_reach_it and _lists_no_replica(state)) or not failover.has_witness:
         failover.witness_lease_until_ms = 0
-        lease.report_replica(
-            state, effects, "", witness_id=witness_id, witness_pending=True, failover_armed=True
-        )
+        lease.report_replica(state, effects, "", witness_id=witness_id, witness_pending=True)
+
+
+def _lists_no_replica(state: PairState) -> bool:
+    """Return whether the witness has stored this primary's latest report, without a replica.
+
+    Such a witness rejects every earlier report, so it elects no replica until the next report.
+    """
+    verdict, desired = state.failover.verdict, state.desired
+    return verdict is not None and verdict.record == WitnessRecord(
+        verdict.record.witness_id,
+        desired.cluster_id,
+        desired.epoch,
+        state.node_id,
+        desired.witness_revision,
+    )
 
 
 def _forgotten_revision(state: PairState) -> int:
@@ -145,13 +159,15 @@ def _usable_witness_id(state: PairState, now_ms: int) -> str:
 
 
 def on_lease_grant(state: PairState, effects: Effects, grant: LeaseGrant) -> None:
-    """Extend the primary's lease, and complete an agreement that the replica has stored."""
+    """Extend the primary's lease, and complete an enrollment that the replica has stored."""
     failover, desired = state.failover, state.desired
     failover.replica_lease_until_ms = grant.sent_ms + lease.HELD_LEASE_MS
     failover.replica_witness_id = grant.reachable_witness_id
     if desired.witness_pending and grant.witness_id == desired.witness_id:
-        # A witness that the pair has used before may still list the replica, so stay armed.
-        save_state(state, effects, witness_pending=False, failover_armed=bool(desired.witness_id))
+        # Release 0.8.0 proposed witnesses that could list the replica. An armed primary therefore
+        # stays armed until the new witness has withdrawn the replica.
+        is_armed = desired.failover_armed and bool(desired.witness_id)
+        save_state(state, effects, witness_pending=False, failover_armed=is_armed)
         details = desired.witness_id or "none"
         effects.notes.append(("witness_agreed", f"the pair's witness is now {details}"))
 
@@ -291,6 +307,8 @@ def unready_reason(state: PairState, now_ms: int) -> str:
         replica_id, is_in_step = state.node_id, desired.confirmed_in_step
     if not is_in_step:
         return "the replica is not in step"
+    if record.witness_id != desired.witness_id and verdict.outcome is Outcome.REJECTED:
+        return "the witness has an outdated record of this pair: start it with an empty directory"
     if record.witness_id != desired.witness_id or (
         state.is_primary and record.witness_id != state.failover.replica_witness_id
     ):

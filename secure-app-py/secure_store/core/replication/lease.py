@@ -32,6 +32,8 @@ WITNESS_WAIT_MS = 500  # How much longer a write waits if the witness must withd
 
 def holds_lease(state: PairState, now_ms: int) -> bool:
     """Return whether the primary can be sure that no failover has replaced it."""
+    if state.desired.witness_pending and (state.handing_over or not state.confirmed):
+        return False  # A replica that has stored no witness takes over without any election.
     if not (state.durable.failover_armed or state.desired.failover_armed):
         return True
     failover = state.failover

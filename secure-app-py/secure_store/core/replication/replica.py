@@ -292,15 +292,16 @@ def promote(state: PairState, effects: Effects, request: int, force: bool, now_m
     stops waiting for them, and so does a primary whose data directory is an unverified copy.
     """
     reason = None
-    is_waiting = state.desired.failover_armed or state.is_unverified_copy
+    desired = state.desired
+    is_waiting = desired.failover_armed or desired.witness_pending or state.is_unverified_copy
     is_stranded = force and is_waiting and state.degraded
     if state.promoting is not None or state.persisting_promotion is not None:
         reason = "A promotion is already under way"
-    elif state.desired.role is Role.PRIMARY and not is_stranded:
+    elif desired.role is Role.PRIMARY and not is_stranded:
         reason = "This node is the primary"
-    elif state.desired.role is Role.UNJOINED:
+    elif desired.role is Role.UNJOINED:
         reason = "This node has never had a primary"
-    elif state.desired.repair is not None:
+    elif desired.repair is not None:
         reason = "This node is being repaired"
     elif state.standing.suspension and not force:
         reason = state.standing.suspension
@@ -314,7 +315,7 @@ def promote(state: PairState, effects: Effects, request: int, force: bool, now_m
         begin_promotion(state, effects, forced=True)
     elif state.session is not None and state.session.phase is Phase.FOLLOWING:
         send(state, effects, HandoverRequest(), now_ms)
-        if state.desired.witness_id:
+        if desired.witness_id:
             # An idle replica has timed no recent sync, which `promotion_grace_ms` needs.
             save_state(state, effects)
     else:
