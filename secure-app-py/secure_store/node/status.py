@@ -57,11 +57,8 @@ def describe_availability(state: PairState, config: Config, now_ms: int) -> str:
     if current is Availability.EMPTY and config.initial_role is Role.UNJOINED:
         address = config.url.removeprefix("https://")
         return f"{reason}. If it is a new single node, restart it with --peers={address}"
-    if current is Availability.NO_LEASE and (
-        cause := explain_witness_change(state, config, now_ms)
-    ):
-        return f"{reason}. {cause}"
-    return reason
+    cause = explain_witness_change(state, config, now_ms)
+    return f"{reason}. {cause}" if cause and current is Availability.NO_LEASE else reason
 
 
 def explain_witness_change(state: PairState, config: Config, now_ms: int) -> str:

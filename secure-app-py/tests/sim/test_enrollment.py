@@ -20,7 +20,7 @@ pytestmark = [pytest.mark.sim, pytest.mark.full]
 FAILURES = [
     *product((Fault.CRASH, Fault.RESTART, Fault.PAUSE, Fault.ISOLATE), "ABW"),
     *product((Fault.CUT_WITNESS, Fault.REVERT), "AB"),
-    (Fault.CUT_LINK, "B"),
+    *product((Fault.CUT_LINK, Fault.SLOW_LINK), "B"),
 ]
 HANDOVER_STEPS = range(9)  # From the request until the successor has stored its epoch.
 HANDOVERS = list(product((Handover.PROMOTE, Handover.SHUTDOWN), HANDOVER_STEPS))
@@ -63,11 +63,12 @@ def test_each_failure_after_each_step(start: Start) -> None:
         coverage.require("stayed_available", at_least=100)
 
 
+@pytest.mark.parametrize("fault", [Fault.CUT_LINK, Fault.ISOLATE])
 @pytest.mark.parametrize("start", [Start.ADDED, Start.REPLACED])
-def test_link_fails_after_each_step_of_a_handover(start: Start) -> None:
+def test_link_fails_after_each_step_of_a_handover(start: Start, fault: Fault) -> None:
     table = product(list_steps(start, Mode.AVAILABLE), HANDOVER_STEPS)
     coverage = run_cases(
-        Case(start, Mode.AVAILABLE, Fault.CUT_LINK, "B", step, Handover.PROMOTE, handover_step)
+        Case(start, Mode.AVAILABLE, fault, "B", step, Handover.PROMOTE, handover_step)
         for step, handover_step in table
     )
     coverage.require("promoted")

@@ -8,7 +8,7 @@ The harness inherits the checks that no acknowledged write is lost, that an epoc
 and that at most one node serves. It adds the invariant on which the enrollment rests.
 """
 
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from enum import Enum, auto
 from typing import Any
 
@@ -27,6 +27,7 @@ from testkit.sim import TIMED_OUT, DiskSettings, Host, LinkSettings, Scenario, W
 OTHER_WITNESS = "V"
 FAILURE_MS = 4_000  # Longer than a lease, and than the wait of a primary that has handed over.
 MAX_STEP_INTERVAL_MS = 1_000
+_LINK = LinkSettings(delay_ms=(0.5, 1.0), slow=0.0, fifo=True)
 
 
 class Start(Enum):
@@ -46,6 +47,7 @@ class Fault(Enum):
     PAUSE = auto()
     ISOLATE = auto()
     CUT_LINK = auto()  # The nodes lose each other.
+    SLOW_LINK = auto()  # The grant for an earlier lease request is always in flight.
     CUT_WITNESS = auto()  # A node loses W.
     # A node loses its peer and is rolled back: it restarts with V as its witness after a
     # replacement, and with the last release if the other node runs that.
@@ -125,11 +127,12 @@ class EnrollmentHarness(RecoveryTimeHarness):
         await world.sleep_ms(FAILURE_MS)
 
         world.heal_everything()
+        world.network.configure(_LINK)
         if case.handover is Handover.SHUTDOWN or case.fault is Fault.REVERT:
             self.restart_nodes(WITNESS)
         await self.wait_until_ready()
         await self.expect_write(FAILOVER_GOAL_MS)
-        await world.sleep_ms(100)
+        await world.sleep_ms(200)  # The remaining writes reach both nodes.
         await self.wait_until_ready()
         WitnessHarness.finish(self)
         self.has_recovered = True
@@ -183,6 +186,9 @@ class EnrollmentHarness(RecoveryTimeHarness):
                 world.network.isolate(name)
             case Fault.CUT_LINK:
                 world.network.cut("A", "B")
+            case Fault.SLOW_LINK:
+                slow_link = replace(_LINK, delay_ms=(140, 140))
+                world.network.configure(slow_link, sources=("A", "B"), targets=("A", "B"))
             case Fault.CUT_WITNESS:
                 world.network.cut(name, WITNESS)
             case Fault.REVERT:
@@ -293,7 +299,7 @@ def build_scenario(case: Case) -> Scenario[SimNode]:
         harness=lambda world: EnrollmentHarness(world, case),
         duration_ms=30_000,
         settle_ms=0,
-        links=(LinkSettings(delay_ms=(0.5, 1.0), slow=0.0, fifo=True),),
+        links=(_LINK,),
         disk=DiskSettings(atomic=True),
         wire=wire,
     )
