@@ -7,6 +7,7 @@ import os
 import urllib.request
 from collections.abc import Sequence
 from contextlib import closing
+from pathlib import Path
 
 import click
 import msgspec
@@ -187,23 +188,27 @@ def archive_log(
 
     This command moves every full segment (64 MiB). The node may be running. Afterward, both the
     remaining log and DIR/audit.log pass `audit verify`. The segments' numbers keep increasing even
-    if you empty DIR. The command refuses a directory that contains a log with other keys.
+    if you empty DIR. The command refuses a directory that contains a log with other keys, a file
+    named like the log itself, or a partial copy of a segment.
 
     A segment is not moved until a write or 10,000 more requests have been logged after it.
     """
     data_dir, keyring = node.open()
     mac_key = keyring.audit_mac_key
     logs = [expand_path(path) for path in audit_files] or [data_dir / "audit" / "audit.log"]
+    if len({(log.parent.name, log.name) for log in logs}) < len(logs):
+        raise ConfigError("two logs would share one archive: give each its own command and --to")
+    for log in logs:
+        if not segments(log):
+            raise ConfigError(f"{log} does not exist")
     with closing(Database(data_dir / "store.db", keyring)) as database:
         # A starting node reads the entries after the watermark to find writes that still lack an
         # audit entry, so those entries must not be archived.
         watermark = database.load_watermark()
     for log in logs:
-        result = verify(raw_lines(log), mac_key, (), read_start_marker(log))
         # The reason is stored in the authenticated start marker, in its released wording.
         reason = "the older ones are archived"
-        if result.code not in (VerifyCode.OK, VerifyCode.TORN):
-            problem = f"{result.code.name.lower()} at entry {result.seq}: {result.reason}"
+        if problem := _find_damage(log, mac_key):
             if accept is None:
                 raise ConfigError(f"{log}: {problem} (use --accept REASON to archive it anyway)")
             reason = f"accepted: {accept}; it was {problem}"
@@ -219,6 +224,19 @@ def archive_log(
         else:
             first_seq, count = archived
             echo(f"{log}: now starts at entry {first_seq}; {count} segments moved to {directory}")
+        if problem and (problem := _find_damage(log, mac_key)):
+            raise CommandError(
+                f"{log} still fails verification ({problem}), because that entry's segment cannot "
+                "be moved yet: repeat this command when the node has started a later segment"
+            )
+
+
+def _find_damage(log: Path, mac_key: bytes) -> str:
+    """Return why a log fails verification, or "". A running node may be writing the last line."""
+    result = verify(raw_lines(log), mac_key, (), read_start_marker(log))
+    if result.code in (VerifyCode.OK, VerifyCode.TORN):
+        return ""
+    return f"{result.code.name.lower()} at entry {result.seq}: {result.reason}"
 
 
 def _load_anchors(

@@ -8,6 +8,7 @@ An operator may move the archived segments elsewhere, where a repeated name woul
 entries. `audit.log.archived`, next to the log, therefore stores the last number that was used.
 """
 
+import filecmp
 import hashlib
 import os
 import shutil
@@ -26,8 +27,12 @@ from secure_store.storage.audit.audit_files import (
 )
 from secure_store.vendor.nodekit.system.files import (
     copy_mode_and_owner,
+    create_directory,
     flush_and_sync,
+    rename,
+    sync,
     sync_directory,
+    temporary_path,
     unlink,
     write_durably,
 )
@@ -56,15 +61,17 @@ def archive(
     """Move complete segments to `directory`, and write a start marker for the remaining log.
 
     Only segments whose entries are all at or before `up_to_seq` are moved. The node may be running.
-    Segments are copied before they are deleted, so a crash cannot lose entries.
+    A segment is deleted only after `directory` has a durable copy of exactly its content.
 
     Returns:
         The first remaining sequence number and the number of moved segments, or None if there was
         nothing to do.
 
     Raises:
-        ConfigError: `directory` contains another log.
+        ConfigError: `directory` is not an archive of this log. Nothing has changed.
     """
+    target = directory / log.name
+    _check_target(log, target, key)
     # (segment, first sequence number, first line). The last candidate stays and starts the log.
     candidates: list[tuple[Path, int, bytes]] = []
     for segment in segments(log):
@@ -79,7 +86,7 @@ def archive(
     if not to_move and (seq == 1 or (marker is not None and marker.seq == seq)):
         return None
     if to_move:
-        _copy_segments(log, to_move, directory / log.name, key)
+        _copy_segments(log, to_move, target)
     marker = StartMarker(seq, hashlib.sha256(line).hexdigest(), reason).with_mac(key)
     write_durably(start_marker_path(log), msgspec.json.encode(marker), like=log)
     for segment, _, _ in to_move:
@@ -88,25 +95,58 @@ def archive(
     return seq, len(to_move)
 
 
-def _copy_segments(
-    log: Path, to_move: list[tuple[Path, int, bytes]], target: Path, key: bytes
-) -> None:
-    if read_tail(target, key).is_foreign:
-        raise ConfigError(
+def _check_target(log: Path, target: Path, key: bytes) -> None:
+    """Raise `ConfigError` unless `target` is absent or is an archive with this log's keys."""
+    if target.parent.exists() and target.parent.samefile(log.parent):
+        problem = f"{target.parent} is the log's own directory"
+    elif read_tail(target, key).is_foreign:
+        problem = (
             f"{target} was written with the keys of another data directory, such as this node's "
-            "previous disk. Choose a new directory for --to"
+            "previous disk"
         )
-    target.parent.mkdir(mode=0o700, parents=True, exist_ok=True)
+    elif target.exists():  # An archive has only numbered segments, which never change.
+        problem = f"{target} is a log in use or a copy of one, not an archive"
+    else:
+        return
+    raise ConfigError(f"{problem}. Choose a new directory for --to")
+
+
+def _find_copies(to_move: list[tuple[Path, int, bytes]], target: Path) -> dict[Path, Path]:
+    """Return the copies that the archive already has, as after an interrupted run, by segment.
+
+    Raises:
+        ConfigError: A file starts like one of the segments, but is not a separate copy of it.
+    """
+    sources = {(seq, line): segment for segment, seq, line in to_move}
+    copies = {}
+    for existing in segments(target):
+        first_entry = _read_first_line(existing)
+        if first_entry is None or (segment := sources.get(first_entry)) is None:
+            continue
+        if existing.samefile(segment) or not filecmp.cmp(existing, segment, shallow=False):
+            raise ConfigError(
+                f"{existing} starts like {segment}, but is not a complete and separate copy of "
+                "it. Move that file elsewhere, or choose a new directory for --to"
+            )
+        copies[segment] = existing
+    return copies
+
+
+def _copy_segments(log: Path, to_move: list[tuple[Path, int, bytes]], target: Path) -> None:
+    copies = _find_copies(to_move, target)
+    create_directory(target.parent, 0o700)
     if not segments(target) and start_marker_path(log).exists():
         write_durably(start_marker_path(target), start_marker_path(log).read_bytes())
-    archived = {_read_first_line(existing) for existing in segments(target)}
     number_path, numbers = log.with_name(f"{log.name}.archived"), segment_numbers(target)
     with suppress(FileNotFoundError, ValueError):
         numbers.append(int(number_path.read_bytes()))
     # Without any record, each earlier entry may have had a segment of its own.
     number = max(numbers, default=min(to_move[0][1] - 1, _MAX_UNRECORDED_SEGMENTS))
-    for segment, seq, line in to_move:
-        if (seq, line) not in archived:  # An interrupted run may have copied the segment.
+    for segment, _, _ in to_move:
+        if segment in copies:
+            with copies[segment].open("rb+") as copy:  # Another program may not have synced it.
+                sync(copy.fileno())
+        else:
             number += 1
             _copy_file(segment, segment_path(target, number))
     sync_directory(target.parent)
@@ -122,9 +162,12 @@ def _read_first_line(segment: Path) -> tuple[int, bytes] | None:
 
 
 def _copy_file(source: Path, target: Path) -> None:
-    temp_path = target.with_name(f".{target.name}.new")
-    with source.open("rb") as f, temp_path.open("wb") as out:
-        copy_mode_and_owner(out.fileno(), os.fstat(f.fileno()))
-        shutil.copyfileobj(f, out, _CHUNK_BYTES)
-        flush_and_sync(out)
-    temp_path.replace(target)
+    temp_path = temporary_path(target)
+    try:
+        with source.open("rb") as f, temp_path.open("xb") as out:
+            copy_mode_and_owner(out.fileno(), os.fstat(f.fileno()))
+            shutil.copyfileobj(f, out, _CHUNK_BYTES)
+            flush_and_sync(out)
+        rename(temp_path, target)
+    finally:
+        unlink(temp_path, missing_ok=True)

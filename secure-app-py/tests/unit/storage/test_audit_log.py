@@ -719,6 +719,50 @@ async def test_stored_segment_number_is_readable(keyring, tmp_path) -> None:
     assert segments(directory / "audit.log")[0].name == "audit.log.000042"
 
 
+def read_files(root: Path) -> dict[Path, bytes]:
+    return {path: path.read_bytes() for path in root.rglob("*") if path.is_file()}
+
+
+@pytest.mark.parametrize(
+    ("mistake", "message"),
+    [
+        ("own directory", "own directory"),
+        ("link to own directory", "own directory"),
+        ("nightly copy", "not an archive"),
+        ("partial copy", "not a complete and separate copy"),
+        ("edited copy", "not a complete and separate copy"),
+        ("link to segment", "not a complete and separate copy"),
+    ],
+)
+async def test_archive_deletes_no_segment_without_a_copy(
+    keyring, tmp_path, mistake: str, message: str
+) -> None:
+    if sys.platform == "win32" and mistake.startswith("link"):
+        pytest.skip("symbolic links need a privilege")
+    path, directory = tmp_path / "live" / "audit.log", tmp_path / "away"
+    await fill_segments(keyring, path)
+    second, copy = segments(path)[1], directory / "audit.log.000007"
+    lines = second.read_bytes().splitlines(keepends=True)
+    if mistake == "own directory":
+        directory = path.parent
+    elif mistake == "link to own directory":
+        directory.symlink_to(path.parent)
+    else:
+        directory.mkdir()
+    if mistake == "nightly copy":
+        (directory / "audit.log").write_bytes(b"".join(lines[:2]))
+    elif mistake == "partial copy":
+        copy.write_bytes(b"".join(lines[:2]))
+    elif mistake == "edited copy":
+        copy.write_bytes(b"".join(lines[:-1]) + lines[-1].upper())
+    elif mistake == "link to segment":
+        copy.symlink_to(second)
+    before = read_files(tmp_path)
+    with pytest.raises(ConfigError, match=message):
+        archive(path, directory, keyring.audit_mac_key, up_to_seq=99, reason="")
+    assert read_files(tmp_path) == before
+
+
 async def test_archive_of_another_log_is_refused(keyring, tmp_path) -> None:
     path, directory = tmp_path / "audit.log", tmp_path / "away"
     await fill_segments(Keyring.open_or_create(tmp_path / "o", b"m" * 32), directory / "audit.log")
