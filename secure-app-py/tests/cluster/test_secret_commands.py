@@ -174,6 +174,42 @@ def test_run_does_not_start_without_its_secrets(store: Store) -> None:
     assert "billing/keys/a: 403" in store.run_variables("--prefix", "billing", token=billing).stderr
 
 
+@pytest.mark.parametrize("prefix", ["", " "])
+def test_empty_prefix_is_rejected(store: Store, prefix: str) -> None:
+    put(store, {"unset/a": "1"})
+    for result in (
+        store.run_variables("--prefix", prefix),
+        store.run_variables("--prefix", "unset/", "--prefix", prefix, "--allow_empty"),
+        store.command("export", "--prefix", prefix),
+        store.command("import", "-", "--prefix", prefix, stdin=b"TOP_LEVEL=1"),
+    ):
+        assert (result.exit_code, result.stdout) == (2, "")
+        assert "--prefix" in result.stderr
+    assert list(store.client().list("TOP_LEVEL")) == []
+    assert store.command("import", "-", stdin=b"WITHOUT_PREFIX=1").exit_code == 0
+    assert '"WITHOUT_PREFIX"' in store.command("export", "--format", "json").stdout
+    store.client().destroy("WITHOUT_PREFIX")
+
+
+def test_binary_value_is_not_left_out(store: Store) -> None:
+    put(store, {"mixed/text": "1", "mixed-object": {"text": "1", "blob": {"$base64": "AP8="}}})
+    store.client().set_bytes("mixed/blob", b"\0\xff")
+    for result in (
+        store.run_variables("--prefix", "mixed/"),
+        store.run_variables("--fields", "mixed-object"),
+        store.command("export", "--prefix", "mixed/", "--format", "shell"),
+    ):
+        assert (result.exit_code, result.stdout) == (2, "")
+        assert "blob is binary" in result.stderr
+
+
+def test_run_reads_a_single_secret_once(store: Store) -> None:
+    put(store, {"once": {"a": "1", "b": "2"}})
+    token = store.client().create_token(["admin"], uses=1).token
+    options = ("--field", "A=once#a", "--field", "B=once#b")
+    assert store.run_variables(*options, token=token) == {"A": "1", "B": "2"}
+
+
 def test_run_selects_fields(store: Store) -> None:
     put(store, {"fields/db#1": {"PGUSER": "ana", "pg-port": 5432}})
     assert store.run_variables("--field", "U=fields/db#1#PGUSER") == {"U": "ana"}

@@ -10,7 +10,6 @@ import sys
 from collections.abc import Iterable, Mapping, Sequence
 
 from secure_store.cli.client.folders import Secret
-from secure_store.cli.program import warn
 from secure_store.client.binary import decode_binary
 from secure_store.vendor.nodekit.config.errors import ConfigError
 from secure_store.vendor.nodekit.formats.json_codec import unquote_json
@@ -87,16 +86,13 @@ def to_shell_variables(secrets: Iterable[Secret]) -> dict[str, str]:
 
 
 def _group_by_name(secrets: Iterable[Secret], *, for_run: bool) -> dict[str, list[Secret]]:
-    """Return the secrets that give each variable, without the binary ones.
+    """Return the secrets that give each variable.
 
     A valid name is used unchanged. Any other name is normalized, so that `db-password` becomes
     `DB_PASSWORD`. `run` also sets the normalized form of a valid name.
     """
     groups: dict[str, list[Secret]] = {}
     for secret in secrets:
-        if decode_binary(secret.value) is not None:
-            warn(f"{secret.key} is binary, so it is left out: fetch it with `get --out FILE`")
-            continue
         normalized_name = _normalize(secret.name)
         name = secret.name if _VALID_NAME.fullmatch(secret.name) else normalized_name
         for each in sorted({_fold(name), normalized_name or name}) if for_run else [name]:
@@ -123,7 +119,8 @@ def _to_value(secret: Secret) -> str:
     text = unquote_json(secret.value)
     if "\0" in text or decode_binary(secret.value) is not None:
         raise ConfigError(
-            f"{secret.key} is binary, which a variable cannot hold: fetch it with `get --out FILE`"
+            f"{secret.key} is binary, which a variable cannot hold: fetch it with "
+            "`get --out FILE`, and keep it out of the selected folders and fields"
         )
     return text
 

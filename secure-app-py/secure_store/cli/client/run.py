@@ -8,7 +8,7 @@ from secure_store.cli.client import folders, values
 from secure_store.cli.client.environment import to_run_variables
 from secure_store.cli.client.folders import Secret
 from secure_store.cli.common import SECRET_ID_VARIABLE, TOKEN_VARIABLE
-from secure_store.cli.program import client_options, naming, run_or_exit, warn
+from secure_store.cli.program import client_options, run_or_exit, warn
 from secure_store.cli.remote import ConnectionOptions
 from secure_store.client import SecureClient, SecureError
 from secure_store.vendor.nodekit.cli import commands, subprocesses
@@ -41,6 +41,8 @@ from secure_store.vendor.nodekit.cli import commands, subprocesses
 @click.option(
     "--prefix",
     "prefixes",
+    type=folders.parse_prefix,
+    metavar="FOLDER",
     multiple=True,
     help="Export all keys in this folder. With app/, app/db-password becomes DB_PASSWORD. A name "
     "that is already valid is also exported unchanged. Can be repeated.",
@@ -67,8 +69,11 @@ def run(
 
     `--prefix app` means the folder app/. If there is no such folder, it matches names such as
     app_password, but never app2/password. The name TF_VAR_region is exported unchanged, and also as
-    TF_VAR_REGION. A variable cannot hold a binary value, so --prefix leaves such a value out with a
-    warning.
+    TF_VAR_REGION.
+
+    All secrets are from one moment. To ensure that, several secrets are read at least twice, and
+    COMMAND does not start if they keep changing. It does not start with a binary value either,
+    because a variable cannot hold one.
 
     With --prefix and --fields, COMMAND does not start if:
 
@@ -93,19 +98,15 @@ def run(
     inherited = {name: value for name, value in os.environ.items() if name not in credentials}
 
     async def read_variables(store: SecureClient) -> dict[str, str]:
+        keys = (*object_keys, *(key for _, key, _ in selections))
+        secrets_by_prefix, stored = await folders.read_selection(store, prefixes, keys)
         secrets: list[Secret] = []
-        for prefix in prefixes:
-            folder = await folders.read_folder(store, prefix)
+        for prefix, folder in secrets_by_prefix.items():
             if not folder and not allow_empty:
                 raise SecureError(f"{folders.describe_empty(prefix)} (or pass --allow_empty)")
             if not folder:
                 warn(folders.describe_empty(prefix))
             secrets += folder
-        # Each key is read once, so that all of its fields come from the same version.
-        stored = {}
-        for key in dict.fromkeys((*object_keys, *(key for _, key, _ in selections))):
-            with naming(key):
-                stored[key] = (await store.get_json(key)).value
         for key in object_keys:
             fields = values.fields_of(stored[key]).items()
             secrets += (Secret(name, f"{key}#{name}", value) for name, value in fields)

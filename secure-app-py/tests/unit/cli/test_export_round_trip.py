@@ -14,7 +14,7 @@ from click.testing import CliRunner
 from dotenv import dotenv_values
 
 from secure_store.cli.client import transfer
-from secure_store.cli.client.folders import Secret
+from secure_store.cli.client.folders import Secret, Selection
 from secure_store.cli.client.secret_files import FileError, parse
 from secure_store.cli.main import main
 from secure_store.vendor.nodekit.system import process
@@ -48,7 +48,7 @@ def export_random_folders(
         ]
         path.unlink(missing_ok=True)
         with (
-            mock.patch.object(transfer, "run_or_exit", return_value=secrets),
+            mock.patch.object(transfer, "run_or_exit", return_value=Selection({"": secrets}, {})),
             mock.patch.object(process, "program", "secure-store"),
             mock.patch("os.fsync"),
         ):
