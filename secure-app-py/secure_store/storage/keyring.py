@@ -404,12 +404,10 @@ def replace_master(keyring: Keyring, master_path: Path) -> int:
 
 
 def _save_previous_master(master_path: Path) -> None:
-    write_durably(
-        append_suffix(master_path, ".was"),
-        master_path.read_bytes(),
-        like=master_path,
-        is_secret=True,
-    )
+    previous_path = append_suffix(master_path, ".was")
+    if previous_path.exists():  # An earlier rotation could not rename it, and backups may need it.
+        _archive_previous_master(master_path)
+    write_durably(previous_path, master_path.read_bytes(), like=master_path, is_secret=True)
 
 
 def _restore_previous_master(master_path: Path) -> None:
@@ -432,5 +430,8 @@ def _archive_previous_master(master_path: Path) -> None:
             names = (append_suffix(old, f".{number}") for number in itertools.count(1))
             replace(old, next(name for name in names if not name.exists()))
         replace(previous_path, old)
-        unlink(append_suffix(master_path, ".next"), missing_ok=True)
+        next_path = append_suffix(master_path, ".next")
+        with suppress(ConfigError):  # The file is absent or has no key, so it has not been used.
+            if read_master_key(next_path) == read_master_key(master_path):
+                unlink(next_path)
     sync_directory(master_path.parent)

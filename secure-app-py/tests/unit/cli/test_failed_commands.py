@@ -246,3 +246,22 @@ def test_restore_into_existing_directory_is_atomic(
     shutil.copytree(target, target / ".restoring")  # Simulate an interrupted restore.
     with pytest.raises(ConfigError, match="restore"):
         open_data_dir(target, Identity("secure_store", "a"))
+
+
+def test_rotation_keeps_master_keys_that_it_has_not_replaced(tmp_path: Path) -> None:
+    """An earlier rotation has left `.was` behind, and the operator has prepared the next key."""
+    master = tmp_path / "master.key"
+    keys = {suffix: make_master_key(tmp_path / f"master.key{suffix}") for suffix in ("", ".next")}
+    keyring = open_keyring(tmp_path / "keyring.json", master, finish=True)
+    oldest = make_master_key(tmp_path / "master.key.was")
+    replace_master(keyring, master)
+    assert {path.name: read_master_key(path) for path in tmp_path.glob("master.key*")} == {
+        "master.key": keys[".next"],
+        "master.key.old": keys[""],
+        "master.key.old.1": oldest,
+    }
+
+    make_master_key(tmp_path / "master.key.was")
+    unused = make_master_key(tmp_path / "master.key.next")
+    open_keyring(tmp_path / "keyring.json", master, finish=True)
+    assert read_master_key(tmp_path / "master.key.next") == unused
