@@ -7,6 +7,7 @@ import os
 import re
 import sys
 from collections.abc import Callable
+from contextlib import suppress
 from dataclasses import dataclass
 from datetime import UTC, datetime
 from pathlib import Path
@@ -86,12 +87,17 @@ class NodeOptions:
 
     def open(self) -> tuple[Path, Keyring]:
         """Return the data directory and its keyring, without modifying any file."""
+        from secure_store.storage.data_dir import stored_identity
         from secure_store.storage.keyring import open_keyring
+        from secure_store.vendor.nodekit.system.data_dir import DamagedIdentityError
 
         data_dir = self.resolve_data_dir()
         keyring_path = data_dir / "keyring.json"
         if not keyring_path.exists():
             raise ConfigError(f"{data_dir} is not a node's data directory (no keyring.json)")
+        with suppress(DamagedIdentityError):  # `doctor` reports that, and needs the keyring.
+            if self.id and (owner := stored_identity(data_dir)) and owner.node_id != self.id:
+                raise ConfigError(f"{data_dir} belongs to the node {owner.node_id}: check --id")
         return data_dir, open_keyring(keyring_path, self.resolve_master_key(), finish=False)
 
 

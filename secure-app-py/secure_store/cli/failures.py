@@ -2,7 +2,8 @@
 
 Commands exit with 0 on success, 1 on failure and 2 on a usage error. `policy check` exits with 1
 if access is denied. `token revoke` and `key rotate` exit with 3 if the change has not taken effect
-everywhere yet. `audit verify` has its own exit codes.
+everywhere yet, and so does `backup` if it has left out damaged data. `audit verify` has its own
+exit codes.
 """
 
 import os

@@ -16,7 +16,7 @@ import msgspec
 from secure_store.cli.common import TOKEN_VARIABLE, describe_secret_file, expand_path
 from secure_store.cli.failures import CommandError
 from secure_store.cli.parsing import Decorator, option_group
-from secure_store.client import NewToken, SecureClient, SecureError
+from secure_store.client import NewToken, Refused, SecureClient, SecureError, Unavailable
 from secure_store.client.secure_client import parse_node_urls
 from secure_store.client.trust import Trust, trust_from_environment
 from secure_store.vendor.nodekit.client.credentials import Token, follow_token_file
@@ -105,10 +105,13 @@ def resolve_urls(connection: ConnectionOptions) -> list[str]:
 
 
 def resolve_single_url(connection: ConnectionOptions) -> str:
-    """Return the URL for a command that acts on exactly one node. The last `--url` wins."""
-    *other_urls, url = resolve_urls(connection)
-    if other_urls and not connection.url:
-        raise ConfigError(f"{URL_VARIABLE} lists several nodes: choose one with --url")
+    """Return the URL for a command that acts on exactly one node, or raise `ConfigError`."""
+    url, *other_urls = resolve_urls(connection)
+    if other_urls:
+        raise ConfigError(
+            f"this command acts on one node, but got {', '.join((url, *other_urls))}: choose one "
+            "with a single --url"
+        )
     return url
 
 
@@ -212,4 +215,5 @@ def run_admin_request[T](
     try:
         return run_with_client(connection, operation, needs_token=needs_token)
     except SecureError as e:
-        raise CommandError(str(e), "refused") from None
+        is_definite = not isinstance(e, Refused | Unavailable) or e.definite
+        raise CommandError(str(e), "refused" if is_definite else "outcome unknown") from None

@@ -53,12 +53,15 @@ from secure_store.storage.secured_mark import is_secured, mark_secured
 from secure_store.storage.view import StoreView
 from secure_store.vendor.nodekit.formats import checked_json
 from secure_store.vendor.nodekit.lifecycle.record import RECORD_FILE, SIGHTINGS_FILE, read_record
+from secure_store.vendor.nodekit.system.data_dir import is_in_use
 from secure_store.vendor.nodekit.system.files import (
     create_directory,
     flush_and_sync,
     make_private,
+    rename,
     replace,
     sync_directory,
+    temporary_path,
     write_durably,
 )
 
@@ -110,20 +113,20 @@ def create(
     node: str,
     made_at: str,
     on_salvage: Callable[[list[str]], None] | None = None,
+    on_stale: Callable[[str], None] | None = None,
 ) -> Manifest:
     """Atomically write a backup of `data_dir` to the new file `out`, with mode 0600.
 
     The node may be running. With `on_salvage`, a corrupt store is salvaged instead of rejected, and
-    that function receives the known losses.
+    that function receives the known losses. With `on_stale`, a store that may lack acknowledged
+    writes is accepted too, and that function receives the reason.
 
     Raises:
-        BackupError: The store is corrupt or empty, or the file cannot be written.
+        BackupError: The store is corrupt, empty or possibly stale, or the file cannot be written.
     """
     if out.exists():
         raise BackupError(f"{out} already exists and will not be overwritten")
-    full_copy = out.with_name(f".{out.name}.{os.getpid()}.full")
-    database_copy = out.with_name(f".{out.name}.{os.getpid()}.db")
-    temp_path = out.with_name(f".{out.name}.{os.getpid()}.new")
+    full_copy, database_copy, temp_path = (temporary_path(out) for _ in range(3))
     try:
         with closing(Database(data_dir / "store.db", keyring)) as source:
             was_secured = is_secured(source)  # The copy may lack the traces of an earlier release.
@@ -134,13 +137,13 @@ def create(
         # Read the keyring after the copy, so that it includes any key added in between. If a
         # rotation has just retired a key that the copy needs, the inspection fails.
         keyring_file = (data_dir / "keyring.json").read_bytes()
-        _check_copy(data_dir, keyring, full_copy)
+        _check_copy(data_dir, keyring, full_copy, on_stale)
         _copy_current_state(full_copy, database_copy, keyring, was_secured=was_secured)
         full_copy.unlink()
         manifest = _describe_copy(
             data_dir, keyring, keyring_file, database_copy, node=node, made_at=made_at
         )
-        fd = os.open(temp_path, os.O_RDWR | os.O_CREAT | os.O_TRUNC, 0o600)
+        fd = os.open(temp_path, os.O_RDWR | os.O_CREAT | os.O_EXCL, 0o600)
         with os.fdopen(fd, "wb") as f:
             make_private(temp_path)  # Windows ignores the mode passed to os.open().
             mac = hmac.new(keyring.derive(b"backup"), digestmod="sha256")
@@ -159,7 +162,7 @@ def create(
                     mac.update(chunk)
             f.write(mac.digest())
             flush_and_sync(f)
-        replace(temp_path, out)
+        rename(temp_path, out)
         sync_directory(out.parent)
     except OSError as e:
         is_output_error = not e.filename or Path(e.filename).parent == out.parent
@@ -187,7 +190,9 @@ def _is_intact(database: Database) -> bool:
         database.rollback()
 
 
-def _check_copy(data_dir: Path, keyring: Keyring, path: Path) -> None:
+def _check_copy(
+    data_dir: Path, keyring: Keyring, path: Path, on_stale: Callable[[str], None] | None
+) -> None:
     """Raise `BackupError` unless a copy of the database is intact and complete."""
     with closing(Database(path, keyring)) as database:
         database.begin_read()
@@ -204,6 +209,22 @@ def _check_copy(data_dir: Path, keyring: Keyring, path: Path) -> None:
         raise BackupError(
             f"{data_dir}: this node's data is about to be replaced; back up the other node"
         )
+    if reason := _describe_staleness(data_dir, durable):
+        if on_stale is None:
+            raise BackupError(
+                f"{reason}. Back up the running primary instead. If it is lost or the whole pair "
+                "is stopped, pass --allow_stale"
+            )
+        on_stale(reason)
+
+
+def _describe_staleness(data_dir: Path, durable: DurableState) -> str:
+    """Return why the other node may have acknowledged writes that this directory lacks, or ""."""
+    if durable.role is Role.REPLICA:
+        return f"{data_dir} is a replica, and may lack writes of the primary {durable.peer_url}"
+    if durable.failover_armed and not is_in_use(data_dir):
+        return f"{data_dir} is a stopped primary, and {durable.peer_url} may have taken over"
+    return ""
 
 
 def _copy_current_state(source: Path, target: Path, keyring: Keyring, *, was_secured: bool) -> None:

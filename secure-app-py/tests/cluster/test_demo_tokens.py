@@ -78,7 +78,8 @@ async def test_new_replica_without_a_tokens_file_halts_before_it_has_data(tmp_pa
         shutil.rmtree(tmp_path / "data/nodeB")
         pair.nodes[1].argv.remove(TOKENS_FLAG)
         await expect_exit(pair, 1, 1, "the other node has a tokens file")
-    assert "record 0," in run_command(tmp_path, "backup", "--id=nodeB", "--out=backup").stdout
+    result = run_command(tmp_path, "backup", "--id=nodeB", "--out=backup", "--allow_stale")
+    assert "record 0," in result.stdout
 
 
 async def test_primary_without_a_tokens_file_halts_and_stays_marked(tmp_path: Path) -> None:

@@ -55,7 +55,7 @@ async def send(pair: InitializedPair, method: str, path: str, body: Any = None) 
 
 
 def back_up(pair: InitializedPair) -> None:
-    flags = "--id=b", "--master_key_file=master.key", "--out=backup"
+    flags = "--id=b", "--master_key_file=master.key", "--out=backup", "--allow_stale"
     result = run_command(pair.root / "b", "backup", *flags)
     assert result.returncode == 0, result.stderr
 

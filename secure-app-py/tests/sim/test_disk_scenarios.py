@@ -424,6 +424,7 @@ async def test_two_damaged_nodes_can_be_salvaged(pair: SimulatedPair) -> None:
 
     flags = f"--data_dir={b.directory / 'damaged-1'}", "--master_key_file=master.key"
     result = run_command(b.files, "backup", "--out=backup", *flags)
+    assert result.returncode == 3
     assert "the key 'k3' is unreadable" in result.stderr
     assert "version 1 of the key 'k5' is unreadable" in result.stderr
     assert "ok: 10 keys, " in run_command(b.files, "backup", "--verify=backup", flags[1]).stdout

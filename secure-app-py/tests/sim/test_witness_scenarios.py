@@ -161,7 +161,7 @@ async def test_ready_node_warns_that_it_cannot_fail_over(pair: SimulatedPair) ->
 async def test_restored_node_with_a_replicas_flags_names_the_remedy(pair: SimulatedPair) -> None:
     a, b = pair.nodes
     await pair.set(a, "k", 1)
-    assert pair.run_command(b, "backup", "--out=backup").returncode == 0
+    assert pair.run_command(b, "backup", "--out=backup", "--allow_stale").returncode == 0
     for host in pair.hosts:
         host.erase()
     assert "secret IDs" in pair.run_command(b, "restore", "--from=backup").stdout

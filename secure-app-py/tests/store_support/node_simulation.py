@@ -290,7 +290,7 @@ class NodeSimulation:
     async def restore_backup(self, source: Host) -> None:
         """Replace the pair with a new one that starts from the backup of a running node."""
         pair = self.pair
-        self.run_command(source, "backup", "--out=backup")
+        self.run_command(source, "backup", "--out=backup", "--allow_stale")
         await pair.stop(*pair.hosts)
         for node in pair.nodes:
             self.check_disk(node)

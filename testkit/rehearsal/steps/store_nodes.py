@@ -217,8 +217,8 @@ async def start_new_anchors(production: Production, node: Node, rng: Random) -> 
 async def back_up_and_restore(production: Production, rng: Random) -> None:
     """Take a backup, let the visitors change their vouchers, and restore it as a new pair."""
     store, traffic = production.store, production.traffic
-    node = rng.choice(store.nodes)
     async with traffic.paused("secure"):
+        node = await store.main_node()
         vouchers = await traffic.write_all("secure")
         await store.run(f"secure-store backup {_data_flags(node)} --out backup", on=node)
     await store.run("secure-store backup --verify backup --master_key_file master.key", on=node)

@@ -9,9 +9,10 @@ from pathlib import Path
 import click
 
 from secure_store.cli.common import echo, expand_path, format_time, warn
+from secure_store.cli.failures import CommandError
 from secure_store.cli.parsing import Decorator
 from secure_store.cli.remote import ConnectionOptions, run_admin_request
-from secure_store.client import SecureClient, Written
+from secure_store.client import NewSecretId, NewToken, SecureClient, SecureError, Written
 from secure_store.vendor.nodekit.config.errors import ConfigError
 from secure_store.vendor.nodekit.system import process
 from secure_store.vendor.nodekit.system.files import unlink, write_durably, write_private
@@ -43,7 +44,7 @@ def out_option(noun: str) -> Decorator:
     )
 
 
-def deliver[T](
+def deliver[T: (NewToken, NewSecretId)](
     connection: ConnectionOptions,
     out: str | None,
     *,
@@ -81,7 +82,13 @@ def deliver[T](
                 echo(render(credential))
                 sys.stdout.flush()
         except OSError as e:
-            await revoke(client, credential)
+            try:
+                await revoke(client, credential)
+            except SecureError as failure:
+                raise CommandError(
+                    f"cannot write the credential ({e}), and it may still be valid, so revoke it "
+                    f"by its accessor {credential.accessor}: {failure}"
+                ) from None
             raise ConfigError(f"cannot write the token, so it was revoked: {e}") from None
         return credential
 

@@ -36,26 +36,36 @@ from secure_store.vendor.nodekit.lifecycle.set_aside import SET_ASIDE_PREFIX
 @node_options
 @click.option("--out", metavar="FILE", help="Write the backup to this new file (mode 0600).")
 @click.option("--verify", "existing", metavar="FILE", help="Verify this backup instead.")
-def backup_command(node: NodeOptions, out: str | None, existing: str | None) -> None:
+@click.option(
+    "--allow_stale", is_flag=True, help="Back up a node that may lack acknowledged writes."
+)
+def backup_command(
+    node: NodeOptions, out: str | None, existing: str | None, allow_stale: bool
+) -> int:
     """Create or verify a backup.
 
     A backup is a consistent, encrypted copy of a node's store in a single file. The node may be
     running. The file has no value that was destroyed before, and every row is verified before it
     gets its final name. If --data_dir is a damaged-N directory, unreadable keys are reported and
-    left out.
+    left out, and the exit code is 3.
+
+    Back up the primary. A replica's files do not show whether it has missed writes. Neither do
+    those of a stopped primary with a witness. Both are rejected unless you pass --allow_stale.
 
     Restoring requires the master key that was in use when the backup was created. Keep that key in
     a separate place.
     """
     try:
         if out is not None and existing is None:
-            _create_backup(node, out)
-        elif existing is not None and out is None:
-            _verify_backup(node, existing)
-        else:
+            return _create_backup(node, out, allow_stale=allow_stale)
+        if existing is None or out is not None:
             raise ConfigError("exactly one of --out and --verify is required")
+        if allow_stale:
+            raise ConfigError("--allow_stale requires --out")
+        _verify_backup(node, existing)
     except (BackupError, OSError) as e:
         raise CommandError(e) from None
+    return 0
 
 
 @click.command(
@@ -117,8 +127,11 @@ def restore_command(node: NodeOptions, source: str, without_tokens: bool) -> Non
         )
 
 
-def _create_backup(node: NodeOptions, out: str) -> None:
+def _create_backup(node: NodeOptions, out: str, *, allow_stale: bool) -> int:
+    salvages: list[list[str]] = []  # The losses of the latest attempt, if it was a salvage.
+
     def attempt() -> Manifest | BackupError:
+        salvages.clear()
         data_dir, keyring = node.open()  # Each attempt needs the current keys.
         identity = stored_identity(data_dir)
         is_set_aside = identity is None and data_dir.resolve().name.startswith(SET_ASIDE_PREFIX)
@@ -129,7 +142,8 @@ def _create_backup(node: NodeOptions, out: str) -> None:
                 expand_path(out),
                 node=identity.node_id if identity else "",
                 made_at=datetime.now(UTC).isoformat(timespec="seconds"),
-                on_salvage=_report_salvage if is_set_aside else None,
+                on_salvage=salvages.append if is_set_aside else None,
+                on_stale=_report_staleness if allow_stale or is_set_aside else None,
             )
         except BackupError as e:
             return e
@@ -144,6 +158,13 @@ def _create_backup(node: NodeOptions, out: str) -> None:
         f"wrote {out}: {manifest.keys} keys, cluster {manifest.cluster_id}, "
         f"epoch {manifest.epoch}, record {manifest.seq}, audit entry {manifest.audit_seq}"
     )
+    for losses in salvages:
+        _report_salvage(losses)
+    return 3 if salvages else 0
+
+
+def _report_staleness(reason: str) -> None:
+    warn(f"warning: {reason}")
 
 
 def _report_salvage(losses: list[str]) -> None:

@@ -335,6 +335,9 @@ def _check_backups(context: DoctorContext) -> list[str]:
                 backups.append((path.stat().st_mtime, path))
     except OSError as e:
         return [f"--backups: {directory}: {e.strerror}"]
+    if not backups and context.state.role is Role.REPLICA:
+        remedy = f"create one on the primary {context.state.peer_url}"
+        return [f"{directory} contains no backup of this cluster; {remedy}"]
     if not backups:
         out = directory / time.strftime("backup-%Y%m%d-%H%M%S")
         command = remedies.command(

@@ -17,7 +17,7 @@ from secure_store.cli.remote import (
     resolve_single_url,
     run_admin_request,
 )
-from secure_store.client import SecureClient
+from secure_store.client import SecureClient, SecureError
 from secure_store.config import DEFAULT_CERT, DEFAULT_KEY, ConfigError
 from secure_store.core.keyspace.kv import CorruptDataError
 from secure_store.storage.data_dir import open_data_dir, stored_identity
@@ -126,6 +126,8 @@ def rotate_keys(
     not affected. Each node has its own keys, so run this command for both nodes. Use --url for a
     running node and --id for a stopped one.
 
+    Exit code 3 means that the new keys are in use, but the node still keeps an old data key.
+
     With --master, the new master key is read from <master key>.next on the node's machine, or
     generated if that file does not exist. The old key is kept as <master key>.old. After this
     command exits with 0, only older backups need it.
@@ -143,10 +145,10 @@ def rotate_keys(
     such as a Kubernetes Secret. In that case, mount the new key as <master key> and the old one as
     <master key>.old, and restart the node. After that start, only older backups need the old key.
     """
-    if node.id is None and node.data_dir is None:
+    if node.id is None and node.data_dir is None and node.master_key_file is None:
         return _rotate_online(connection, rotate_master, wait_s)
     if connection.url:
-        raise ConfigError("use either --url or --id, not both")
+        raise ConfigError("--url cannot be combined with --id, --data_dir or --master_key_file")
     return _rotate_offline(node, rotate_master)
 
 
@@ -157,7 +159,12 @@ def _rotate_online(connection: ConnectionOptions, rotate_master: bool, wait_s: f
         response = await client.ask(url, "POST", "/admin/rotate", {"master": rotate_master})
         deadline = time.monotonic() + wait_s
         while True:
-            status = await client.ask(url, "GET", "/status")
+            try:
+                status = await client.ask(url, "GET", "/status")
+            except SecureError as e:
+                raise CommandError(
+                    f"the new keys are in use, but re-encryption may not have finished: {e}"
+                ) from None
             # `resealing` is true while the node re-encrypts its rows.
             if not status["resealing"] or time.monotonic() >= deadline:
                 return {**response, **status}
@@ -168,9 +175,9 @@ def _rotate_online(connection: ConnectionOptions, rotate_master: bool, wait_s: f
     if status["resealing"]:
         echo(f"{status['id']}: new rows use data key {key_id}; re-encryption is still in progress")
         return 3 if wait_s else 0  # Exit code 3: the wait timed out.
-    note = "" if status["data_keys"] == [key_id] else " (quarantined copies still need older keys)"
-    echo(f"{status['id']}: all rows are encrypted with data key {key_id}{note}")
-    return 0
+    is_retired = status["data_keys"] == [key_id]
+    reason_to_keep = "" if is_retired else "the node's log has the reason, under `resealed`"
+    return _report_rotation(f"{status['id']}: ", key_id, reason_to_keep)
 
 
 def _rotate_offline(node: NodeOptions, rotate_master: bool) -> int:
@@ -203,6 +210,16 @@ def _rotate_offline(node: NodeOptions, rotate_master: bool) -> int:
         lock.close()
     if job.corrupt_rows:
         raise CommandError(f"{reason_to_keep}; {progress}")
-    note = f" (older keys are kept: {reason_to_keep})" if reason_to_keep else ""
-    echo(f"all rows are encrypted with data key {key_id}{note}")
-    return 0
+    return _report_rotation("", key_id, reason_to_keep)
+
+
+def _report_rotation(prefix: str, key_id: int, reason_to_keep: str) -> int:
+    """Print the result of a finished re-encryption, and return the exit code."""
+    if not reason_to_keep:
+        echo(f"{prefix}all rows are encrypted with data key {key_id}")
+        return 0
+    echo(
+        f"{prefix}data key {key_id} is in use, but older keys are kept: {reason_to_keep}. Remove "
+        "the cause, such as a quarantine-*.db file that you have reviewed, and rotate again"
+    )
+    return 3

@@ -61,7 +61,8 @@ def quarantine_command(node: NodeOptions, files: tuple[str, ...]) -> None:
     promotion. The count of token and policy changes then includes uncertain ones too. An uncertain
     change can show a value that the other node has since removed from the key's history.
 
-    The command reads the copy's log, which has the last 20,000 writes or 64 MiB.
+    The command reads the copy's log, which has the last 20,000 writes or 64 MiB. It exits with 1 if
+    the copy has lost writes before those.
 
     FILES defaults to all quarantined copies in the data directory.
 
@@ -72,15 +73,28 @@ def quarantine_command(node: NodeOptions, files: tuple[str, ...]) -> None:
     for path in paths:
         if not path.is_file():
             raise ConfigError(f"{path} does not exist")
-    other_changes = 0
+    other_changes = unlisted_writes = 0
     try:
         with closing(Database(data_dir / "store.db", keyring)) as current:
             for path in paths:
                 with closing(Database(path, keyring)) as copy:
                     other_changes += _print_lost_changes(copy, current)
+                    unlisted_writes += _count_unlisted_writes(copy)
     except (sqlite3.Error, CorruptDataError, msgspec.MsgspecError) as e:
         raise CommandError(str(e)) from None
     warn(f"{len(paths)} copies, {other_changes} other changes (tokens, policies, AppRoles)")
+    if unlisted_writes:
+        raise CommandError(
+            f"{unlisted_writes} earlier lost writes are not listed, because the log no longer has "
+            "them. Keep the copies, which still contain their values"
+        )
+
+
+def _count_unlisted_writes(copy: Database) -> int:
+    """Return the number of records after the common history that the copy's log has dropped."""
+    start, (first_seq, _, _) = copy.load_state().epoch_start, copy.log_size()
+    last_dropped_seq = first_seq - 1 if first_seq else copy.last().seq
+    return max(0, last_dropped_seq - start.seq) if start else 0
 
 
 def _print_lost_changes(copy: Database, current: Database) -> int:
