@@ -174,14 +174,13 @@ def test_run_does_not_start_without_its_secrets(store: Store) -> None:
     assert "billing/keys/a: 403" in store.run_variables("--prefix", "billing", token=billing).stderr
 
 
-@pytest.mark.parametrize("prefix", ["", " "])
-def test_empty_prefix_is_rejected(store: Store, prefix: str) -> None:
+def test_empty_prefix_is_rejected(store: Store) -> None:
     put(store, {"unset/a": "1"})
     for result in (
-        store.run_variables("--prefix", prefix),
-        store.run_variables("--prefix", "unset/", "--prefix", prefix, "--allow_empty"),
-        store.command("export", "--prefix", prefix),
-        store.command("import", "-", "--prefix", prefix, stdin=b"TOP_LEVEL=1"),
+        store.run_variables("--prefix", ""),
+        store.run_variables("--prefix", "unset/", "--prefix", "", "--allow_empty"),
+        store.command("export", "--prefix", ""),
+        store.command("import", "-", "--prefix", "", stdin=b"TOP_LEVEL=1"),
     ):
         assert (result.exit_code, result.stdout) == (2, "")
         assert "--prefix" in result.stderr

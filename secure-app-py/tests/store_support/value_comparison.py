@@ -8,7 +8,7 @@ from math import inf
 from random import Random
 from typing import Any
 
-from secure_store.cli.client.folders import read_folder
+from secure_store.cli.client.folders import read_selection
 from store_support.access_model import MAX_VERSIONS, Caller, Model, Version
 from store_support.simulated_host import Host
 from store_support.simulated_pair import Reply, SimulatedPair
@@ -82,7 +82,7 @@ class ValueComparison:
     async def check_export(self, observer: Caller) -> None:
         """Check the values that the commands `export` and `run` receive."""
         async with self.pair.client() as store:
-            values = [bytes(secret.value) for secret in await read_folder(store, "")]
+            values = list(map(bytes, (await read_selection(store, [""])).values.values()))
         assert find_markers(values) == [m for key in KEYS for m in self.model.read(observer, key)]
 
     async def check_reads(self, node: Host, caller: Caller, token: str, is_primary: bool) -> None:

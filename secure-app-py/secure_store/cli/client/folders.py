@@ -34,13 +34,6 @@ def as_folder(prefix: str) -> str:
     return prefix if not prefix or prefix.endswith("/") else f"{prefix}/"
 
 
-def parse_prefix(text: str) -> str:
-    """Return the value of `--prefix`. An unset shell variable must not select the whole store."""
-    if not text.strip():
-        raise ValueError("it is empty: name a folder, such as app/")
-    return text
-
-
 async def read_selection(
     store: SecureClient, prefixes: Sequence[str], keys: Sequence[str] = ()
 ) -> Selection:

@@ -41,8 +41,6 @@ from secure_store.vendor.nodekit.cli import commands, subprocesses
 @click.option(
     "--prefix",
     "prefixes",
-    type=folders.parse_prefix,
-    metavar="FOLDER",
     multiple=True,
     help="Export all keys in this folder. With app/, app/db-password becomes DB_PASSWORD. A name "
     "that is already valid is also exported unchanged. Can be repeated.",

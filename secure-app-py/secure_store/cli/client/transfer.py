@@ -10,7 +10,6 @@ from secure_store.cli.client import folders, secret_files, values
 from secure_store.cli.client.environment import to_shell_variables
 from secure_store.cli.client.folders import Secret
 from secure_store.cli.client.secret_files import FileEntry, FileError
-from secure_store.cli.parsing import Decorator
 from secure_store.cli.program import client_options, exit_on_error, run_or_exit, warn
 from secure_store.cli.remote import ConnectionOptions
 from secure_store.client import Conflict, Forbidden, Refused, SecureClient, SecureError
@@ -25,19 +24,8 @@ MAX_TXN_OPS = 1024  # A node rejects a transaction with more operations.
 _OP_INDEX = re.compile(r"ops\[(\d+)\]")
 
 
-def _prefix_option(help: str) -> Decorator:
-    """Return the option `--prefix`, whose value is "" only if it is omitted."""
-    return click.option(
-        "--prefix",
-        type=folders.parse_prefix,
-        metavar="FOLDER",
-        callback=lambda _context, _option, prefix: prefix or "",
-        help=help,
-    )
-
-
 @click.command("import", cls=StrictCommand, short_help="Write the secrets of a .env or JSON file.")
-@_prefix_option("Folder for the keys. Default: the top level.")
+@click.option("--prefix", default="", help="Folder for the keys. Default: the top level.")
 @click.option("--no_overwrite", is_flag=True, help="Fail if one of the keys already has a value.")
 @click.option(
     "--dry_run", is_flag=True, help="Check the file and print its keys, but write nothing."
@@ -151,7 +139,7 @@ async def _find_unwritable(store: SecureClient, keys: Sequence[str]) -> int | No
 @click.command(
     cls=StrictCommand, short_help="Print the secrets of a folder as a .env or JSON file."
 )
-@_prefix_option("The folder to export. Default: the whole store.")
+@click.option("--prefix", default="", help="The folder to export. Default: the whole store.")
 @click.option(
     "--format",
     "file_format",
