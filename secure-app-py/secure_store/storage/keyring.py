@@ -388,6 +388,8 @@ def replace_master(keyring: Keyring, master_path: Path) -> int:
         return keyring.rotate(current_key)
     next_path = append_suffix(master_path, ".next")
     key = read_master_key(next_path) if next_path.exists() else os.urandom(KEY_BYTES)
+    if key == current_key:
+        raise ConfigError(f"{next_path} contains the current master key: delete or replace it")
     _save_previous_master(master_path)
     try:
         write_durably(master_path, _encode_key(key), is_secret=True)

@@ -62,7 +62,7 @@ def quarantine_command(node: NodeOptions, files: tuple[str, ...]) -> None:
     change can show a value that the other node has since removed from the key's history.
 
     The command reads the copy's log, which has the last 20,000 writes or 64 MiB. It exits with 1 if
-    the copy has lost writes before those.
+    earlier writes were lost too.
 
     FILES defaults to all quarantined copies in the data directory.
 

@@ -265,3 +265,7 @@ def test_rotation_keeps_master_keys_that_it_has_not_replaced(tmp_path: Path) -> 
     unused = make_master_key(tmp_path / "master.key.next")
     open_keyring(tmp_path / "keyring.json", master, finish=True)
     assert read_master_key(tmp_path / "master.key.next") == unused
+
+    (tmp_path / "master.key.next").write_bytes(master.read_bytes())
+    with pytest.raises(ConfigError, match="contains the current master key"):
+        replace_master(keyring, master)
