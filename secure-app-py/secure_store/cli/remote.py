@@ -109,8 +109,7 @@ def resolve_single_url(connection: ConnectionOptions) -> str:
     url, *other_urls = resolve_urls(connection)
     if other_urls:
         raise ConfigError(
-            f"this command acts on one node, but got {', '.join((url, *other_urls))}: choose one "
-            "with a single --url"
+            "this command acts on one node, but got several nodes: choose one with a single --url"
         )
     return url
 
