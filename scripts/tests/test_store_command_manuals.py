@@ -189,8 +189,10 @@ class Setup:
         """Wait until both nodes are ready without warnings, which includes failover."""
         command = f"curl -s --noproxy '*' --cacert nodes.crt {self.urls['a']}/readyz"
         command += f" {self.urls['b']}/readyz || true"
-        expected = '{"status":"ready"}' * 2
-        await until(lambda: self.run("client", command) == expected, timeout_s=60, poll_s=0.1)
+        expected = re.compile(r'(\{"status":"ready","cluster_id":"\w+"\}){2}')
+        await until(
+            lambda: expected.fullmatch(self.run("client", command)), timeout_s=60, poll_s=0.1
+        )
 
     async def run_and_wait_for_reload(self, commands_by_host, message):
         """Run a command on each host, and wait until each process has logged `message` again."""

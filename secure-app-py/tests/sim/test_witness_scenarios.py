@@ -277,7 +277,8 @@ async def test_witness_decides_only_when_it_can_write_again(
 ) -> None:
     survivor = pair.nodes[1 - lost_index]
     await pair.set(pair.a, "before", 1)
-    obstacle = pair.witness.directory / f"{COPY_NAME}.new"
+    obstacle = pair.witness.directory / COPY_NAME
+    obstacle.unlink()
     obstacle.mkdir()
     if fault == "full disk":
         pair.witness.fill_disk()
