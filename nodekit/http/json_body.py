@@ -130,7 +130,7 @@ def field_error(e: msgspec.ValidationError, expected_type: Any = Any) -> ApiErro
         if detail.startswith("Object missing"):
             return ApiError(400, "Missing field", field=field)
         names = _field_names(_types_at(expected_type, path))
-        for similar in get_close_matches(field_match["field"][:64].lower(), names, n=1, cutoff=0.7):
+        for similar in get_close_matches(field_match["field"][:64].lower(), names, n=1):
             return ApiError(400, "Unknown field", field=field, detail=f"Did you mean {similar}?")
         return ApiError(400, "Unknown field", field=field)
     if not path:

@@ -1,4 +1,4 @@
-"""No node or command ignores a flag or a variable. The cases come from their own definitions."""
+"""Tests that nodes and commands ignore no flag or variable, generated from their definitions."""
 
 import dataclasses
 import re
