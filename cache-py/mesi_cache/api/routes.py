@@ -22,9 +22,8 @@ from mesi_cache.api.responses import batch_item, read_body, response_body, unava
 from mesi_cache.api.schemas import check_key, decode_json, queried_write_id
 from mesi_cache.api.service import Service
 from mesi_cache.clock import now_ms
-from mesi_cache.core.directory.write_sessions import FORGOTTEN_REASON
 from mesi_cache.core.records import Delete, Operation, Write
-from mesi_cache.core.step import Found, Response, Unavailable
+from mesi_cache.core.step import FORGOTTEN_REASON, Found, Response, Unavailable
 from mesi_cache.core.stored_form import (
     MAX_PREFIX_BYTES,
     UNREADABLE,

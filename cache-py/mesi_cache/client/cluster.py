@@ -31,7 +31,7 @@ from mesi_cache.client.protocol import (
 )
 from mesi_cache.client.routing import SLOW_RESPONSE_S, HomeRouter
 from mesi_cache.client.write_ids import CLEAR_KEY, LabeledWrite
-from mesi_cache.core.directory.write_sessions import FORGOTTEN_REASON
+from mesi_cache.core.step import FORGOTTEN_REASON
 from mesi_cache.core.stored_form import is_safe_path
 from mesi_cache.errors import CacheError, Untrusted, WrongService
 from mesi_cache.validation import MAX_BATCH

@@ -14,6 +14,7 @@ if TYPE_CHECKING:  # Clients import the responses, and need none of the messages
     from mesi_cache.core.replication.state import ViewState
 
 NEVER = float("inf")  # The time of a deadline or timer that is not set.
+FORGOTTEN_REASON = "Too many recent writes: the outcome of this one is unknown"
 
 
 def usable_ms(duration_ms: float) -> float:

@@ -14,7 +14,7 @@ from message_queue.client.delivery import Delivery, delivered_decoder
 from message_queue.client.errors import QueueError
 from message_queue.client.items import Reply
 from message_queue.client.leases import Consumer, LeaseKeeper
-from message_queue.core.operations import GENERATED_ID_PREFIX
+from message_queue.core.ids import GENERATED_ID_PREFIX
 from message_queue.core.placement.ring import partition_of
 from message_queue.vendor.nodekit.client.runtime import forking
 from message_queue.vendor.nodekit.client.runtime.stalls import ResponseTimeout

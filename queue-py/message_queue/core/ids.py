@@ -28,6 +28,8 @@ from zlib import crc32
 
 from msgspec import Meta
 
+GENERATED_ID_PREFIX: Final = "~~"
+"""The start of the dedupe IDs that the client generates for its own retries."""
 SEQ_BITS = 40
 _SEQ_MASK = (1 << SEQ_BITS) - 1
 MAX_EPOCH = 1 << 53

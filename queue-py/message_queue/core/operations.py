@@ -19,8 +19,6 @@ from message_queue.core.sequence_sets import Count
 
 MAX_BATCH: Final = 1000
 """The maximum number of messages that one operation stores, leases or acks."""
-GENERATED_ID_PREFIX: Final = "~~"
-"""The start of the dedupe IDs that the client generates for its own retries."""
 MAX_RUNS: Final = 64
 """The maximum number of runs (see `Run`) in one batch receipt."""
 MAX_RESPONSE_BYTES: Final = 4 << 20

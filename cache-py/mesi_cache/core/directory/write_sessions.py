@@ -26,12 +26,12 @@ from collections import OrderedDict
 from collections.abc import Callable, Iterator
 
 from mesi_cache.core.records import Cancel, IdempotencyKey, Outcome, WriteId
+from mesi_cache.core.step import FORGOTTEN_REASON
 
 SESSION_PREFIX = "\x00session\x00"
 SESSION_RETENTION_MS = 600_000
 MAX_SESSIONS = 100_000  # Far more writes than a node applies while a client waits for a failover.
 CANCELED = "The client has canceled this write"
-FORGOTTEN_REASON = "Too many recent writes: the outcome of this one is unknown"
 # A rejection, because a member of any release reports other statuses as "not applied".
 FORGOTTEN = Outcome("full", 0, FORGOTTEN_REASON.encode())
 _FORGOTTEN_NAME = SESSION_PREFIX  # No session has an empty name.

@@ -74,9 +74,8 @@ from message_queue.core.delivery.results import (
     QueueFull,
     Result,
 )
-from message_queue.core.ids import id_bytes, ids_of, message_id, pack_lsn
+from message_queue.core.ids import GENERATED_ID_PREFIX, id_bytes, ids_of, message_id, pack_lsn
 from message_queue.core.operations import (
-    GENERATED_ID_PREFIX,
     MAX_BATCH,
     Configure,
     Extend,

@@ -24,8 +24,8 @@ from message_queue.core.delivery.message import (
     meta_key,
 )
 from message_queue.core.delivery.results import Result
-from message_queue.core.ids import unpack_lsn
-from message_queue.core.operations import GENERATED_ID_PREFIX, NewMessage, Produce, Purge
+from message_queue.core.ids import GENERATED_ID_PREFIX, unpack_lsn
+from message_queue.core.operations import NewMessage, Produce, Purge
 from message_queue.core.replication import AckDraft, Draft, PutDraft, RunDraft, SetDraft
 from message_queue.core.sequence_sets import SequenceSet, Spans
 
