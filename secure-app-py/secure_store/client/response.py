@@ -86,8 +86,8 @@ def raise_for_status(response: Response, *, is_read: bool) -> None:
     if error_class in (NotFound, Conflict) and not definite:
         # The nodes do not remember a request that has changed nothing, so a delayed attempt is
         # executed again, and may then find the key or the version.
-        reason = f"a retry was rejected with {fields.get('error', response.status)!r}"
-        message = f"{reason}, but an earlier attempt got no response. {MAY_STILL_RUN}"
+        rejection = error_class(response.status, fields)
+        message = f"one attempt got no response, and another got {rejection}. {MAY_STILL_RUN}"
         raise Unavailable(message, definite=False)
     if is_throttled_token(response):
         error_class = Unauthenticated

@@ -6,6 +6,7 @@ import re
 
 import pytest
 
+from secure_store import Unavailable
 from secure_store.client import Conflict, NotFound
 from store_support.simulated_host import Host
 from store_support.simulated_pair import SimulatedPair, simulated
@@ -119,7 +120,8 @@ async def test_revocation_names_the_nodes_that_accept_a_static_token(pair: Simul
             warnings = " ".join((await store.revoke_token("file:lead")).warnings)
             assert re.findall(r"valid on node (\w)", warnings) == [node.name for node in nodes]
         pair.b.pause()
-        with pytest.raises(NotFound, match=r"is still valid on node a.*may .* on node b"):
+        # The primary waits for b, so the client also sends a copy there, which stays unanswered.
+        with pytest.raises(Unavailable, match=r"404.*is still valid on node a.*may .* on node b"):
             await store.revoke_token("file:lead")
 
 
