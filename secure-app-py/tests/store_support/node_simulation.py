@@ -334,7 +334,8 @@ class NodeSimulation:
 
     async def run(self, seed: int, mode: str, step_count: int | None) -> None:
         pair, rng = self.pair, self.rng
-        pair.a.flags["replication"] = mode
+        for node in pair.nodes:  # A primary without the flag would select the default mode.
+            node.flags["replication"] = mode
         self.coverage.hit(f"{mode} runs")
         await pair.start()
         self.workload.start()
