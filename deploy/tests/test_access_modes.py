@@ -58,7 +58,7 @@ def run_command(service, root, *arguments, env=None):
     return subprocess.run(
         [sys.executable, main_file_of(service), *arguments],
         cwd=root,
-        env={**os.environ, **(env or {})},
+        env={name: value for name, value in (os.environ | (env or {})).items() if value},
         capture_output=True,
         text=True,
         timeout=60,

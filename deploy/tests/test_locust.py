@@ -2,6 +2,7 @@
 
 import csv
 import json
+import re
 import signal
 import threading
 from contextlib import contextmanager
@@ -79,7 +80,8 @@ def test_users_find_the_new_leader(checkout, tmp_path):
 @pytest.mark.parametrize(("index", "report"), [(0, "one.html"), (1, "three.html")])
 def test_comparison_writes_a_report(checkout, tmp_path, index, report):
     dev, command = shell_lines("recipes/README.md", "Compare one node with a cluster")[index::2]
-    with checkout.background(f"exec {dev} --port {checkout.port_base}") as cluster:
+    dev = re.sub(r"--port \d+", f"--port {checkout.port_base}", dev)
+    with checkout.background(f"exec {dev}") as cluster:
         urls = next(line for line in cluster.stdout if "LOCK_MANAGER_URL=" in line).split("=")[1]
         assert urls.count(",") == command.count(",")
         with run_locust(checkout, f"{command} --host {urls.strip()}", tmp_path / "run") as wait_for:

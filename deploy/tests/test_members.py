@@ -34,6 +34,10 @@ class Operator(ExitStack):
             "TOKEN": TOKEN,
             "URL": self.address(8000),
         }
+        if (
+            package == "secure_store"
+        ):  # Its nodes have a prefix of their own, and get flags instead.
+            variables = {name: variables[name] for name in ("CA", "TOKEN", "URL")}
         self._env = {f"{package.upper()}_{name}": value for name, value in variables.items()}
         self._env |= {**LONG_TIMEOUTS, "PYTHONPATH": import_path, "CLUSTER_SECRET": "sécret"}
 

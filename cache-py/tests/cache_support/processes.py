@@ -32,7 +32,7 @@ def argv(*extra: str) -> Callable[[NodeView], list[str]]:
         ]
         flags = [
             f"--addr={view.bind()}",
-            f"--peers={','.join(members)}",
+            f"--peers={','.join(members) or view.bind()}",
             "--capacity=10",
             f"--id=node{'ABCD'[view.index]}",
             f"--data_dir={view.data_dir}",

@@ -318,3 +318,8 @@ def simulate[T](
         return run_virtually(main, Random(seed), WorkerLoop)
     finally:
         logging.disable(logging.NOTSET)
+
+
+def store_flags(store: str) -> list[str]:
+    """Return the flags that select a backing store, or the default one if `store` is empty."""
+    return [f"--store={store}"] if store else []

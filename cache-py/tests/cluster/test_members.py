@@ -34,7 +34,7 @@ def moved_argv(view: NodeView) -> list[str]:
         f"--addr={view.bind()}",
         f"--id=node{'ABC'[node_index]}",
         f"--data_dir={view.data_dir.parent / f'node{node_index}'}",
-        f"--peers={','.join(others)}",
+        f"--peers={','.join(others) or view.real(view.index)}",
         f"--lease_ms={LEASE_MS}",
     ]
 

@@ -69,7 +69,9 @@ def test_slot_in_use_fails_no_task(workers: Workers) -> None:
 def test_single_worker_stands_in_and_releases_slots(
     workers: Workers, secret: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setenv("CLUSTER_SECRET", secret)
+    monkeypatch.delenv("CLUSTER_SECRET", raising=False)
+    if secret:
+        monkeypatch.setenv("CLUSTER_SECRET", secret)
 
     async def main(loop: StreamLoop) -> None:
         one = await workers.start(new_node(3), "one")

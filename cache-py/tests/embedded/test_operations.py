@@ -223,7 +223,7 @@ async def test_clear_finds_saved_and_uncached_keys(tmp_path: Path, store: str) -
     keys = [f"{prefix}{n}" for prefix in ("a", "b%", "b_") for n in range(900)]
     # All nodes share one event loop, so a single batch could exceed the timeout of a call.
     batches = [keys[start : start + 100] for start in range(0, len(keys), 100)]
-    async with nodes(3, tmp_path, capacity=10, store=store, lease_ms=5000) as (a, b, c):
+    async with nodes(3, tmp_path, capacity=10, store=store or None, lease_ms=5000) as (a, b, c):
         for batch in batches:
             await a.set_many(dict.fromkeys(batch, 1))
         for node in (a, b, c):

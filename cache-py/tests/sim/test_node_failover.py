@@ -9,7 +9,7 @@ from typing import Any
 import pytest
 
 from cache_support.simulated_disks import Host
-from cache_support.simulated_servers import Servers, simulate
+from cache_support.simulated_servers import Servers, simulate, store_flags
 from testkit.sim import seeds
 
 pytestmark = [pytest.mark.sim, pytest.mark.full]
@@ -109,7 +109,7 @@ def test_rolling_restart_fails_no_call_and_waits_for_no_lease(
             host.start()
             await cluster.until_healthy()
 
-        hosts = await cluster.start(3, f"--store={store}")
+        hosts = await cluster.start(3, *store_flags(store))
         await asyncio.sleep(LEASE_S)  # A new member cannot know that it has granted no lease.
         for index, host in enumerate(hosts):
             end = asyncio.ensure_future(restart(host))

@@ -14,7 +14,7 @@ from msgspec.structs import replace
 from cache_support.disk_faults import KEYS, Dataset, flip_bit_in, readiness
 from cache_support.mistakes import CacheAdapter, find_stop_obstacles, run_doctor
 from cache_support.simulated_disks import Host
-from cache_support.simulated_servers import Servers, simulate
+from cache_support.simulated_servers import Servers, simulate, store_flags
 from mesi_cache.storage.database import database_check
 from mesi_cache.storage.directory.replication_file import stored_replication_file
 from mesi_cache.vendor.nodekit.system.files import is_private
@@ -290,7 +290,7 @@ def test_doctor_prepares_and_inspects_without_changing_a_file(tmp_path: Path, st
     async def script(cluster: Servers) -> None:
         cluster.create(1, "--require_prepared_dir")
         (host,), cluster.expects_refusals = cluster.members, True
-        cluster.host_flags[host] = [f"--store={store.format(data_dir=tmp_path / host.name)}"]
+        cluster.host_flags[host] = store_flags(store.format(data_dir=tmp_path / host.name))
         host.start()
         await asyncio.sleep(1)
         assert "--prepare" in cluster.refusals.pop()

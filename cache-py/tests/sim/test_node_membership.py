@@ -8,7 +8,7 @@ import pytest
 
 from cache_support.disk_faults import KEYS, Dataset, readiness
 from cache_support.simulated_disks import Host
-from cache_support.simulated_servers import Servers, simulate
+from cache_support.simulated_servers import Servers, simulate, store_flags
 from mesi_cache import CacheClient
 from mesi_cache.storage.database.file_store import FileStore
 from mesi_cache.storage.records.transfer import KeyTransfer
@@ -84,15 +84,15 @@ def test_writes_through_a_leaving_node_are_applied_once(tmp_path: Path, seed: in
 @pytest.mark.parametrize(("ours", "theirs"), [("", "memory"), ("memory", "")])
 def test_node_with_another_store_is_not_admitted(tmp_path: Path, ours: str, theirs: str) -> None:
     async def script(cluster: Servers) -> None:
-        hosts, data = await cluster.start(3, f"--store={ours}"), Dataset(cluster)
+        hosts, data = await cluster.start(3, *store_flags(ours)), Dataset(cluster)
         await data.write()
         joiner = cluster.join()
-        cluster.host_flags[joiner] = [f"--store={theirs}"]
+        cluster.flags = store_flags(theirs)
         await asyncio.sleep(2)
         assert "--store" in await readiness(cluster, joiner)
         assert (await cluster.get(hosts[0], "/members"))["version"] == 1
         await cluster.stop(joiner)
-        cluster.host_flags.clear()
+        cluster.flags = store_flags(ours)
         joiner.start()
         await cluster.until_healthy()
         await data.check([joiner])
@@ -103,17 +103,17 @@ def test_node_with_another_store_is_not_admitted(tmp_path: Path, ours: str, thei
 @pytest.mark.parametrize(("ours", "theirs"), [("", "memory"), ("memory", "")])
 def test_restart_with_another_store_can_be_undone(tmp_path: Path, ours: str, theirs: str) -> None:
     async def script(cluster: Servers) -> None:
-        hosts, data = await cluster.start(3, f"--store={ours}"), Dataset(cluster)
+        hosts, data = await cluster.start(3, *store_flags(ours)), Dataset(cluster)
         cluster.expects_refusals = True
         await data.write()
         await cluster.stop(hosts[2])
-        cluster.host_flags[hosts[2]] = [f"--store={theirs}"]
+        cluster.flags = store_flags(theirs)
         hosts[2].start()
         await asyncio.sleep(3)
         assert "--store" in str(cluster.refusals or await readiness(cluster, hosts[2]))
         await data.check(hosts[:2])
         hosts[2].kill()
-        cluster.host_flags.clear()
+        cluster.flags = store_flags(ours)
         hosts[2].start()
         await cluster.until_healthy()
         await data.check_without(hosts[0])
@@ -149,7 +149,7 @@ def test_canceled_join_keeps_the_writes_of_the_lost_node(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, size: int, store: str
 ) -> None:
     async def script(cluster: Servers) -> None:
-        _, data = await cluster.start(size, f"--store={store}"), Dataset(cluster)
+        _, data = await cluster.start(size, *store_flags(store)), Dataset(cluster)
         await data.write()
         may_import, joiner = pause_imports(monkeypatch), cluster.join()
         await cluster.until_ready(joiner)

@@ -10,7 +10,7 @@ import pytest
 
 from cache_support.disk_faults import readiness
 from cache_support.simulated_disks import Host
-from cache_support.simulated_servers import Servers, simulate
+from cache_support.simulated_servers import Servers, simulate, store_flags
 from mesi_cache.storage.records import usage
 from mesi_cache.storage.records.transfer import KeyTransfer
 from mesi_cache.storage.store import EXPIRY_GRACE_MS
@@ -97,7 +97,7 @@ def test_least_recently_used_values_are_evicted_on_all_nodes(
     tmp_path: Path, size: int, store: str
 ) -> None:
     async def script(cluster: Servers) -> None:
-        hosts = await cluster.start(size, LIMIT_FLAG, f"--store={store}", "--capacity=10")
+        hosts = await cluster.start(size, LIMIT_FLAG, *store_flags(store), "--capacity=10")
         keys = [f"key{number}" for number in range(400)]
         async with cluster.client(hosts[:1]) as cache:
             await cache.set("popular", VALUE)

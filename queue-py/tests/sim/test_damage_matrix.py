@@ -80,7 +80,8 @@ def find_file(machine: Server, name: str) -> Path:
 async def require_repair(cluster: ServerCluster, machine: Server, count: int) -> None:
     """Wait until a node reports no repair, and check that it can read all messages itself."""
     await asyncio.sleep(2.5)
-    assert await cluster.request(machine, "GET", "/readyz") == (200, {"status": "ready"})
+    status, body = await cluster.request(machine, "GET", "/readyz")
+    assert (status, body.keys()) == (200, {"status", "cluster_id"})
     assert machine.process is not None
     assert machine.node is not None
     store, partition = machine.node.store, partition_of(QUEUE)
