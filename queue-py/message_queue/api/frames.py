@@ -13,6 +13,7 @@ from msgspec import Meta
 
 from message_queue.api.schemas import (
     AckFields,
+    Delay,
     ExtendBody,
     IdText,
     NackBody,
@@ -49,7 +50,8 @@ and `retry_after_s` where it applies. An item without a `cid` gets a response on
 * `produce`, `publish`, `nack` and `extend` work like the HTTP routes.
 * `ack` works like POST /ack, without `next`. With `"more":true`, the node waits up to 3 ms for an
   ack without it, and stores them all in one commit.
-* `release` (`message_id`, `receipt`) returns an unprocessed message without counting an attempt.
+* `release` (`message_id`, `receipt`, `delay_ms?`) returns an unprocessed message without counting
+  an attempt. With a delay, the status is 501 if the request would have to pass a node of 0.8.0.
 * `subscribe` (`cid`, `queue`, `credit`, `visibility_ms?`, `prefetch?`, `consumer?`) starts a
   subscription. Deliveries arrive as `{"subscription": cid, "messages": […]}`, with messages in the
   format of GET /consume. Each message uses one credit.
@@ -140,10 +142,11 @@ class ExtendItem(ExtendBody, frozen=True, forbid_unknown_fields=True, tag_field=
 class ReleaseItem(
     msgspec.Struct, frozen=True, forbid_unknown_fields=True, tag_field="op", tag="release"
 ):
-    """A request to return a prefetched, unprocessed message without counting an attempt."""
+    """A request to return an unprocessed message without counting an attempt."""
 
     message_id: IdText
     receipt: ReceiptText
+    delay_ms: Delay = 0
     cid: Cid | None = None
 
 

@@ -52,6 +52,7 @@ class Slice(msgspec.Struct, gc=False):
     bodies: Sequence[bytes]
     suspect: bool = False
     group: str | None = None
+    postponements: int = 0
 
 
 def slice_of(entry: MessageEntry, body: bytes) -> Slice:
@@ -67,6 +68,7 @@ def slice_of(entry: MessageEntry, body: bytes) -> Slice:
         (body,),
         entry.suspect,
         entry.group,
+        entry.postponements,
     )
 
 
@@ -155,6 +157,8 @@ def _render_tail(message_slice: Slice, with_receipt: bool) -> bytes:
         else b""
     )
     extra_fields = b',"suspect":true' if with_receipt and message_slice.suspect else b""
+    if with_receipt and message_slice.postponements:
+        extra_fields += b',"postponements":%d' % message_slice.postponements
     if message_slice.group is not None:
         extra_fields += b',"group_id":' + msgspec.json.encode(message_slice.group)
     if provenance is not None:

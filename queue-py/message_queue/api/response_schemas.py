@@ -114,11 +114,13 @@ class Delivery(_Message, forbid_unknown_fields=True, kw_only=True):
             "1024.1"
         suspect: Whether this is the last attempt at a message that may have crashed an earlier
             consumer. Process such a message in isolation.
+        postponements: How often consumers have released the message with a delay. Example: 2
     """
 
     attempt: Annotated[int, Meta(ge=1)]
     receipt: str
     suspect: bool = False
+    postponements: Size = 0
 
 
 class Deliveries(Struct, forbid_unknown_fields=True):

@@ -391,7 +391,8 @@ class _Stream:
         elif isinstance(item, ReleaseItem):
             parsed_id = require_message_id(item.message_id)
             self._begin(
-                item.cid, Nack(*parsed_id, item.receipt, unseen=True, queues=self._patterns)
+                item.cid,
+                Nack(*parsed_id, item.receipt, item.delay_ms, unseen=True, queues=self._patterns),
             )
         elif isinstance(item, ExtendItem):
             self._begin(

@@ -156,9 +156,9 @@ class Nack(Struct, frozen=True, array_like=True, tag=4):
     """The leader rejects None, which only a node of 0.8.0 forwards."""
     delay_ms: Annotated[int, Meta(ge=0, le=MAX_DELAY_MS)] = 0
     unseen: bool = False
-    """Whether the message was prefetched and never passed to the application.
+    """Whether the message is released, so that the delivery does not count as an attempt.
 
-    The delivery then does not count as an attempt.
+    A release with a delay is a *postponement*. A leader of 0.8.0 would ignore that delay.
     """
     queues: QueuePatterns = None
     reason: str = ""

@@ -27,13 +27,15 @@ from message_queue.vendor.nodekit.peers.handshake import LinkFailure
 
 LINK_SERVICE, LINK_PATH = "message_queue", "/peer/link"
 
-VERSIONS = (4, 4)
+VERSIONS = (4, 5)
 """The oldest and newest protocol versions that this release supports.
 
 Consecutive releases share at least one. Appending a field to a message needs no new version,
 because the previous release ignores it. A new message type does, so check the link's `version`
 before sending one.
 """
+POSTPONEMENT_VERSION = 5
+"""The first version in which a leader applies the delay of a release."""
 MAX_PEER_URLS = 4
 """The number of candidate URLs at which a peer is tried in turn."""
 
@@ -162,6 +164,11 @@ class PeerTransport[M]:
     def connected(self) -> frozenset[int]:
         """The positions whose outgoing link is up."""
         return frozenset(self._links.outgoing)
+
+    def can_postpone(self, position: int) -> bool:
+        """Return False if the link to a peer is up, and the peer would ignore a release's delay."""
+        link = self._links.outgoing.get(position)
+        return link is None or link.version >= POSTPONEMENT_VERSION
 
     def is_restarting(self, position: int) -> bool:
         """Return whether a peer has announced its shutdown and is not overdue."""

@@ -163,7 +163,11 @@ class Diagnosis:
             if not (head := group.head) or not successor or successor.ready_at_ms > self._now_ms:
                 continue
             if head.state is DELAYED:
-                reason = "has failed, and is retried" if head.attempt else "is delayed, and is due"
+                reason = (
+                    "has failed, and is retried"
+                    if head.counted_attempts
+                    else "is delayed, and is due"
+                )
                 duration = _format_duration(head.due_ms - self._now_ms)
                 return f"A group is blocked: its first message {reason} in {duration}."
             lease = group.leased[-1] if group.is_locked(head) else head
@@ -181,7 +185,10 @@ class Diagnosis:
         duration = _format_duration(self._now_ms - max(start.at_ms, self._since_ms))
         expired = activity.expired - start.expired
         # One crash also lets leases expire, but their messages then succeed in the next delivery.
-        if expired and any(type(job) is MessageEntry and job.attempt > 2 for job in self._leases):
+        if expired and any(
+            type(job) is MessageEntry and job.attempt - job.postponements > 2
+            for job in self._leases
+        ):
             return f"Leases expire before their jobs end: {expired:,} in {duration}."
         if (failed := activity.failed - start.failed) > acked and self.due_age_ms >= BRIEF_MS:
             return f"There are more failures than acks: {failed:,} against {acked:,} in {duration}."

@@ -11,7 +11,7 @@ implemented only once, for entries. Messages with a group, a delay or a TTL are 
 
 from array import array
 from bisect import bisect_right, insort
-from collections.abc import Iterable, Iterator, Sequence
+from collections.abc import Collection, Iterable, Iterator, Sequence
 from heapq import heapify, heappop, heappush
 from itertools import accumulate, islice
 from operator import attrgetter
@@ -246,13 +246,15 @@ class Lease(Struct, frozen=True, array_like=True):
     high_bits: Annotated[int, Meta(ge=0, lt=1 << 32)] = 0
     """In the encoded form, the bits of `lsn` that do not fit a MessagePack integer."""
     delayed_until_ms: int = 0
-    """When the delay of a nack ends, or 0 if the message is not delayed."""
+    """When the delay of a nack or a postponement ends, or 0 if the message is not delayed."""
+    postponements: int = 0
+    """As in `MessageEntry`."""
 
 
 _decoder = msgspec.msgpack.Decoder(list[Lease])
 
 
-def encode_leases(delivered: Iterable[MessageEntry], batches: Iterable[InFlightBatch]) -> bytes:
+def encode_leases(delivered: Collection[MessageEntry], batches: Iterable[InFlightBatch]) -> bytes:
     """Encode the leases of entries and batches, for at most `MAX_LEASES` messages."""
     leases: list[tuple[Any, ...]] = []
     messages = 0
@@ -275,6 +277,10 @@ def encode_leases(delivered: Iterable[MessageEntry], batches: Iterable[InFlightB
                 batch.ticket,
             )
         )
+    if messages + len(delivered) > MAX_LEASES:
+        # A successor that lacks a lease gives a running job to a second consumer, which is worse
+        # than ending a delay early.
+        delivered = sorted(delivered, key=lambda entry: entry.state is not LEASED)
     for entry in islice(delivered, max(0, MAX_LEASES - messages)):
         due_ms = entry.due_ms if entry.state is LEASED else 0
         leases.append(
@@ -290,8 +296,8 @@ def encode_leases(delivered: Iterable[MessageEntry], batches: Iterable[InFlightB
                 entry.ticket,
             )
         )
-        if entry.state is DELAYED:
-            leases[-1] += (0, entry.due_ms)
+        if entry.state is DELAYED or entry.postponements:
+            leases[-1] += (0, entry.due_ms if entry.state is DELAYED else 0, entry.postponements)
     try:
         return msgspec.msgpack.encode(leases)
     except OverflowError:

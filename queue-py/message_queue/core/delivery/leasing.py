@@ -207,30 +207,41 @@ class Leases:
         return DONE
 
     def nack(
-        self, lsn: int, receipt: Receipt, delay_ms: int, now_ms: int, reason: str = ""
+        self,
+        lsn: int,
+        receipt: Receipt,
+        delay_ms: int,
+        now_ms: int,
+        reason: str = "",
+        *,
+        has_failed: bool = True,
     ) -> Verdict:
         """Return a message to its queue, to be delivered again after `delay_ms`.
 
-        If the message would expire during that delay, change nothing and return TOO_LONG.
+        Without `has_failed`, this is a postponement, and the delivery does not count as an attempt.
+        If the message would expire during the delay, change nothing and return TOO_LONG.
         """
         entry = self._resolve(lsn, receipt)
         if type(entry) is not MessageEntry:
             return entry
         queue = self._table.by_name[entry.queue]
-        is_last_attempt = entry.state is LEASED and queue.is_exhausted(entry)
+        is_last_attempt = has_failed and entry.state is LEASED and queue.is_exhausted(entry)
         if delay_ms and not is_last_attempt and queue.is_expired(entry, now_ms + delay_ms):
             # A retry of a nack that was accepted must not be rejected.
             return DONE if entry.is_returned else Verdict.TOO_LONG
         entry.nack_reason = reason or entry.nack_reason
-        if entry.state is LEASED:
+        if entry.state is LEASED and has_failed:
             queue.activity.failed += 1
             queue.activity.nacked_ms = now_ms
             queue.activity.record_settled(entry.ticket, entry.leased_ms)
             queue.activity.update(now_ms)
+        elif entry.state is LEASED:
+            entry.unseen += 1
+            entry.postponements += 1
         if is_last_attempt:
             self._table.begin_removal(queue, entry, EXHAUSTED)
         elif entry.state in (LEASED, READY):
-            entry.suspect = False  # A nack shows that the consumer did not crash.
+            entry.suspect &= not has_failed  # A failed job has not crashed its consumer.
             entry.mark_returned()
             if delay_ms > 0:
                 self._delay_retry(queue, entry, now_ms + delay_ms)
@@ -409,6 +420,7 @@ class Leases:
             return
         queue = self._table.by_name[entry.queue]
         entry.epoch, entry.attempt, entry.unseen = lease.epoch, lease.attempt, lease.unseen
+        entry.postponements = lease.postponements
         self._table.delivered[entry.lsn] = entry
         entry.prefetched, entry.ticket = lease.prefetched, lease.ticket
         # Record the lease even if it has expired, because its holder may still extend it.

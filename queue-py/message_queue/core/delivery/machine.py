@@ -309,10 +309,12 @@ class PartitionMachine:
         if op.receipt is None:
             return MissingReceipt(op.partition, op.lsn)
         lsn, receipt = self._acks.resolve(op.lsn, op.queues), parse_receipt(op.receipt)
-        if op.unseen:
+        if op.unseen and not op.delay_ms:
             verdict = self.queues.leases.release(lsn, receipt, now_ms)
         else:
-            verdict = self.queues.leases.nack(lsn, receipt, op.delay_ms, now_ms, op.reason)
+            verdict = self.queues.leases.nack(
+                lsn, receipt, op.delay_ms, now_ms, op.reason, has_failed=not op.unseen
+            )
         if verdict is Verdict.TOO_LONG:
             entry = self.queues.table.entries[lsn]
             remaining_ms = self.queues.table.by_name[entry.queue].expires_ms(entry) - now_ms

@@ -225,6 +225,8 @@ class MessageEntry(msgspec.Struct, eq=False, gc=False):
 
     They do not count as attempts, but their receipt numbers are not reused.
     """
+    postponements: int = 0
+    """The number of `unseen` deliveries that a consumer has released with a delay."""
     prefetched: bool = False
     """Whether the last consumer prefetched the message and has not reported starting work.
 

@@ -13,7 +13,7 @@ from typing import Final
 
 from msgspec.structs import replace
 
-from message_queue.api.responses import unknown_outcome
+from message_queue.api.responses import error_response, unknown_outcome
 from message_queue.core.ids import tag_lsn, untag_lsn
 from message_queue.core.operations import (
     RESUME_ORDER,
@@ -42,6 +42,11 @@ MAX_FORWARDS = 20_000
 UNDO_WINDOW_S = 5.0
 """How long the forwarding node can still undo the leases of a delivery."""
 NO_RESPONSE = unknown_outcome("No answer from the owner")
+_CANNOT_POSTPONE: Final = error_response(
+    501,
+    "Not supported",
+    detail="A node of 0.8.0 serves this queue, and cannot postpone a message. Upgrade all nodes",
+)
 
 _TYPES_WITH_LSNS: Final = frozenset({Settle, SettleRuns, Nack, Extend})
 _NO_TICKET: Final = Ticket()
@@ -57,10 +62,18 @@ class ForwardSender:
         send: Queues a message for a peer.
         revoke: Starts an operation that releases lost deliveries.
         identity: A text that differs for every node and every start.
+        can_postpone: Returns whether a peer applies the delay of a release.
     """
 
-    def __init__(self, send: Send, revoke: Callable[[Revoke], None], identity: str) -> None:
+    def __init__(
+        self,
+        send: Send,
+        revoke: Callable[[Revoke], None],
+        identity: str,
+        can_postpone: Callable[[int], bool],
+    ) -> None:
         self._send = send
+        self._can_postpone = can_postpone
         self._revoke = revoke
         self._loop = asyncio.get_running_loop()
         self._number = 0
@@ -86,6 +99,10 @@ class ForwardSender:
             A function that the caller must call if it stops waiting, or None if the operation could
             not be sent. In that case, `done` has been called.
         """
+        is_postponement = type(operation) is Nack and operation.unseen and operation.delay_ms
+        if is_postponement and not self._can_postpone(position):
+            done(_CANNOT_POSTPONE)
+            return None
         number = self._number = self._number + 1
         wire_operation = operation
         tags: tuple[int, ...] = ()

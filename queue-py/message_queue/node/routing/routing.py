@@ -161,7 +161,10 @@ class Router:
         self._loop = asyncio.get_running_loop()
         self._extra_timeout_s = CLASSROOM_EXTRA_TIMEOUT_S if slow_motion else 0.0
         self.forwards = ForwardSender(
-            node.send, self._revoke_soon, f"{node.position}/{node.incarnation}"
+            node.send,
+            self._revoke_soon,
+            f"{node.position}/{node.incarnation}",
+            lambda position: node.links.can_postpone(position),
         )
         self.retries: dict[tuple[int, bool], list[PendingOperation]] = {}
         """For each (partition, ordered), a heap of the operations that wait for a leader."""

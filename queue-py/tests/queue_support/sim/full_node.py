@@ -63,6 +63,9 @@ class SimTransport:
     def connected(self) -> frozenset[int]:
         return frozenset(self.up)
 
+    def can_postpone(self, _position: int) -> bool:
+        return True
+
     def is_restarting(self, _position: int) -> bool:
         return False
 
