@@ -67,7 +67,7 @@ format: $(LINT_READY) ## Apply ruff's automatic fixes and format all code.
 types: $(LINT_READY) ## Type-check the packages, each main.py and the scripts with mypy --strict.
 	$(MYPY) $(PACKAGES:%=-p %)
 	set -e; for directory in $(MAIN_DIRECTORIES); do (cd $$directory && $(MYPY) main.py); done
-	MYPYPATH=queue-py/tests $(MYPY) */tests/*_support/*invariants.py
+	MYPYPATH=queue-py/tests $(MYPY) */tests/*_support/*invariants.py queue-py/tests/queue_support/typed_worker.py
 	cd scripts && MYPYPATH=. $(MYPY) *.py
 	MYPYPATH=recipes/shop $(MYPY) recipes/shop/*.py
 	MYPYPATH=docs/site $(MYPY) docs/site/*.py

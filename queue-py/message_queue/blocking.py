@@ -126,9 +126,9 @@ def _wrap_settlement[**P](
     return call
 
 
-def _release_unreceived[**P](
-    consume: Callable[Concatenate[client.QueueClient, P], AsyncGenerator[client.Message]],
-) -> Callable[Concatenate[client.QueueClient, P], AsyncGenerator[Message]]:
+def _release_unreceived[**P, T = Any](
+    consume: Callable[Concatenate[client.QueueClient, P], AsyncGenerator[client.Message[T]]],
+) -> Callable[Concatenate[client.QueueClient, P], AsyncGenerator[Message[T]]]:
     """Wrap `consume`, so that a message that never reaches the caller returns to its queue.
 
     That happens if an exception from a signal handler interrupts the caller just as a message
@@ -138,7 +138,7 @@ def _release_unreceived[**P](
     @wraps(consume)
     async def call(
         self: client.QueueClient, /, *args: P.args, **kwargs: P.kwargs
-    ) -> AsyncGenerator[Message]:
+    ) -> AsyncGenerator[Message[T]]:
         message = None
         try:
             async with aclosing(consume(self, *args, **kwargs)) as messages:
@@ -151,14 +151,14 @@ def _release_unreceived[**P](
     return call
 
 
-def _wrap_consume[**P](
-    consume: Callable[Concatenate[client.QueueClient, P], AsyncGenerator[client.Message]],
-) -> Callable[Concatenate[QueueClient, P], Generator[Message]]:
+def _wrap_consume[**P, T = Any](
+    consume: Callable[Concatenate[client.QueueClient, P], AsyncGenerator[client.Message[T]]],
+) -> Callable[Concatenate[QueueClient, P], Generator[Message[T]]]:
     """Wrap `consume` as a generator that starts a new subscription in a forked child."""
     subscribe = wrap_iterator(_release_unreceived(consume), _mark_received)
 
     @wraps(subscribe)
-    def call(self: QueueClient, /, *args: P.args, **kwargs: P.kwargs) -> Generator[Message]:
+    def call(self: QueueClient, /, *args: P.args, **kwargs: P.kwargs) -> Generator[Message[T]]:
         pid, self._has_consumed = None, True
         while pid != os.getpid():
             pid = os.getpid()
@@ -173,24 +173,24 @@ def _wrap_consume[**P](
     return call
 
 
-def _mark_received(message: Message) -> Message:
+def _mark_received[T](message: Message[T]) -> Message[T]:
     message._is_received = True
     return message
 
 
-class Message(Wrapped[client.Message]):
+class Message[T = Any](Wrapped[client.Message[T]]):
     """A delivered message, which is leased to this client until it is settled.
 
     Use it as a context manager. The message is acked when the block completes. If the block raises
     an exception, the message is nacked and the exception propagates. Alternatively, call one of
-    `ack`, `nack` and `give_back`, once. If the message has a group, and another consumer has
-    received it meanwhile, entering the block raises `LeaseLost`.
+    `ack`, `nack` and `give_back`, once. If the client has lost the lease or has been closed,
+    entering the block raises `LeaseLost`.
 
     OpenTelemetry spans that start inside the block continue the producer's trace. If you start a
     span between receiving the message and entering the block, that span stays current instead.
     """
 
-    def __init__(self, inner: client.Message) -> None:
+    def __init__(self, inner: client.Message[T]) -> None:
         self._inner = inner
         self._is_received = False
         self._loop_span: object = None
@@ -200,7 +200,7 @@ class Message(Wrapped[client.Message]):
     def __repr__(self) -> str:
         return repr(self._inner)
 
-    def inner(self) -> client.Message:
+    def inner(self) -> client.Message[T]:
         """Return the underlying asyncio message."""
         return self._inner
 
@@ -267,7 +267,7 @@ class Message(Wrapped[client.Message]):
 
     @property
     def id(self) -> str:
-        """The unique ID of the message."""
+        """The unique ID of the message. Redriving or restoring the message gives it a new one."""
         return self._inner.id
 
     @property
@@ -281,8 +281,11 @@ class Message(Wrapped[client.Message]):
         return self._inner.topic
 
     @property
-    def body(self) -> Any:
-        """The decoded JSON body, which is the same object on every access."""
+    def body(self) -> T:
+        """The decoded JSON body, or an instance of the `type` that was passed to `consume`.
+
+        Every access returns the same object. A body that does not match `type` raises `ValueError`.
+        """
         return self._inner.body
 
     @property
@@ -344,7 +347,8 @@ class QueueClient(Blocking[client.QueueClient]):
     @signature_of(client.QueueClient)
     def __init__(self, *args: Any, **kwargs: Any) -> None:
         # Validate the arguments now. Each process then opens its own copy of the client.
-        super().__init__(partial(copy, client.QueueClient(*args, **kwargs)))
+        self._template = client.QueueClient(*args, **kwargs)
+        super().__init__(partial(copy, self._template))
         sigterm_handler.add_user(self)  # A thread that consumes later cannot install the handler.
 
     def __enter__(self) -> Self:
@@ -375,7 +379,9 @@ class QueueClient(Blocking[client.QueueClient]):
         """Return all held messages to their queues, and disconnect.
 
         When called inside `with message`, for example from a signal handler, this returns
-        immediately, and the client closes after that block has finished.
+        immediately. That message keeps its lease however long the block takes, and the client
+        closes afterward. The blocks of other threads get five seconds. To let all jobs finish, call
+        `stop_consuming`.
 
         Args:
             within_s: Maximum time to wait, in seconds.
@@ -384,10 +390,14 @@ class QueueClient(Blocking[client.QueueClient]):
         inner = self._client
         if inner is not None and inner._is_processing_in(current_thread()):
             self._closing = inner
-            submit(inner.close())
+            submit(inner._close(current_thread()))
         else:
             super().close(within_s)
             sigterm_handler.remove_user(self)
+
+    @wraps(client.QueueClient.stop_consuming)
+    def stop_consuming(self) -> None:  # noqa: D102 - `wraps` copies the docstring
+        self._template.stop_consuming()  # All copies share the template's switch.
 
     produce = _wrap_request(client.QueueClient.produce)
     produce_many = _wrap_batch(client.QueueClient.produce_many)

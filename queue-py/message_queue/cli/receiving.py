@@ -5,7 +5,6 @@ import signal
 import sys
 from collections.abc import AsyncIterator
 from contextlib import aclosing, asynccontextmanager
-from typing import Any
 
 import click
 
@@ -14,114 +13,28 @@ from message_queue.cli.program import (
     connection_options,
     exit_on_client_error,
     main,
-    path_of,
     to_json_line,
 )
 from message_queue.client import Message, QueueClient, QueueError, Refused
 from message_queue.client._retries import DEFAULT_RETRY_DELAY_S
 from message_queue.client.delivery import Delivery
-from message_queue.client.errors import from_node_error
+from message_queue.client.idle import MIN_IDLE_S
 from message_queue.client.message import delivery_of
+from message_queue.client.subscription import Subscription
 from message_queue.vendor.nodekit.cli import commands, subprocesses, terminal
-from message_queue.vendor.nodekit.client import admin_client
 from message_queue.vendor.nodekit.client.credentials import Token
-from message_queue.vendor.nodekit.client.errors import NodeError
-from message_queue.vendor.nodekit.client.settings import SharedUrls
 from message_queue.vendor.nodekit.formats.json_codec import unquote_json
 
 MAX_PREFETCH = 100
-MAX_PEEKED = 1000
 # Windows and Linux limit each environment variable, and macOS limits their total size.
 MAX_VARIABLE_BYTES = {"win32": 32_767, "darwin": 900 << 10}.get(sys.platform, 128 << 10)
 CHECK_TIMEOUT_S = 4.0
 """How long the check for an empty queue may take. This allows for one failover."""
-FAILOVER_S = 3.0
-"""How much longer to wait if a queue has ready messages although none has arrived."""
 MIN_GROUP_LEASE_MS = 2000
 """The shortest lease of a grouped message, which leaves time to stop its command."""
 STOP_WARNING_SHARE = 0.1
 """The last part of a grouped message's lease, in which its command is terminated."""
 LOSS_POLL_INTERVAL_S = 0.5
-
-
-class _Inbox:
-    """A subscription on which a caller can wait for a limited time, repeatedly."""
-
-    def __init__(self, messages: AsyncIterator[Message], urls: SharedUrls, queue: str) -> None:
-        self._messages = messages
-        self._urls = urls
-        self._path = path_of("queues", queue)
-        self._arrival: asyncio.Future[Message] | None = None
-
-    @property
-    def arrival(self) -> asyncio.Future[Message]:
-        """The future of the next message."""
-        if self._arrival is None:
-            self._arrival = asyncio.ensure_future(anext(self._messages))
-        return self._arrival
-
-    def take(self) -> Message:
-        """Return the message that has arrived, or raise the subscription's error."""
-        arrival, self._arrival = self.arrival, None
-        return arrival.result()
-
-    async def is_really_empty(self) -> bool:
-        """Check with the cluster whether the queue is the reason that no message has arrived.
-
-        The client waits silently while it connects or fails over, and while there is no quorum.
-
-        Raises:
-            QueueError: The cluster cannot serve the queue.
-        """
-        stats = await self._get(self._path)
-        if stats and stats["ready"]:
-            await asyncio.wait([self.arrival], timeout=FAILOVER_S)
-        return not self.arrival.done()
-
-    async def count_delayed(self, message_ids: set[str]) -> int:
-        """Return how many of these messages are delayed, or may be among those that a peek omits.
-
-        Raises:
-            QueueError: The cluster cannot serve the queue.
-        """
-        query = {"state": "delayed", "max": str(MAX_PEEKED)}
-        if not (message_ids and (page := await self._get(f"{self._path}/peek", query))):
-            return 0
-        listed_ids = message_ids.intersection(message["id"] for message in page["messages"])
-        return min(len(message_ids), len(listed_ids) + int(page.get("omitted", 0)))
-
-    async def _get(self, path: str, query: dict[str, str] | None = None) -> Any:
-        """Return the body of a response, or None if the queue does not exist."""
-        admin_client.service.set("message_queue")
-        try:
-            return await admin_client.request(
-                self._urls, "GET", path, query=query, timeout_s=CHECK_TIMEOUT_S
-            )
-        except admin_client.RejectedError as error:
-            if error.status != 404:
-                raise Refused(error.status, error.body) from None
-            return None
-        except NodeError as error:
-            raise from_node_error(error) from None
-
-    async def aclose(self) -> None:
-        """Stop waiting, and give back a message that has arrived but was not taken."""
-        if self._arrival is not None:
-            self._arrival.cancel()
-            [outcome] = await asyncio.gather(self._arrival, return_exceptions=True)
-            if isinstance(outcome, Message):
-                await outcome.give_back()
-
-
-@asynccontextmanager
-async def _subscribe(
-    client: QueueClient, queue: str, prefetch: int, retry_s: float = DEFAULT_RETRY_DELAY_S
-) -> AsyncIterator[_Inbox]:
-    async with (
-        aclosing(client.consume(queue, prefetch=prefetch, retry_delay=retry_s)) as messages,
-        aclosing(_Inbox(messages, SharedUrls(client._settings), queue)) as inbox,
-    ):
-        yield inbox
 
 
 @main.command(short_help="Receive messages from a queue and print them.")
@@ -138,7 +51,7 @@ async def _subscribe(
 @click.option(
     "--wait",
     "wait_s",
-    type=Seconds(0.1),
+    type=Seconds(MIN_IDLE_S),
     default=1.0,
     show_default=True,
     help="Seconds to wait for each message.",
@@ -155,15 +68,12 @@ def receive(
 
     async def consume() -> int:
         received = 0
-        async with (
-            QueueClient(url, token=token, tls=commands.tls_context()) as client,
-            _subscribe(client, queue, min(count, MAX_PREFETCH)) as inbox,
-        ):
-            while received < count:
-                await asyncio.wait([inbox.arrival], timeout=wait_s)
-                if not inbox.arrival.done() and await inbox.is_really_empty():
-                    break
-                async with inbox.take() as message:
+        async with QueueClient(url, token=token, tls=commands.tls_context()) as client:
+            subscription = client._subscribe(
+                queue, min(count, MAX_PREFETCH), idle_s=wait_s, check_timeout_s=CHECK_TIMEOUT_S
+            )
+            while received < count and (delivery := await subscription.next()) is not None:
+                async with Message(delivery) as message:
                     try:
                         _print_message(message, as_json)
                     except OSError:  # A closed pipe or a full disk is not the message's fault.
@@ -224,7 +134,7 @@ def _headers_variable(message: Message) -> str:
 @click.option(
     "--idle",
     "idle_s",
-    type=Seconds(0.1),
+    type=Seconds(MIN_IDLE_S),
     help="Exit when no command is running and no message has arrived for this many seconds. The "
     "exit code is 1 if a message that has failed in this worker still awaits its retry.",
 )
@@ -269,22 +179,21 @@ def work(
     """  # noqa: D301 - click's \b marker needs a regular string
 
     async def serve(runner: subprocesses.CommandRunner) -> int:
-        worker = _Worker(runner, argv, idle_s)
         async with QueueClient(url, token=token, tls=commands.tls_context()) as client:
+            worker = _Worker(client, runner, argv)
+            subscription = client._subscribe(
+                queue, jobs, retry_delay_s=retry_s, idle_s=idle_s, check_timeout_s=CHECK_TIMEOUT_S
+            )
             try:
-                async with (
-                    asyncio.TaskGroup() as group,
-                    _subscribe(client, queue, jobs, retry_s) as inbox,
-                ):
-                    await worker.dispatch(inbox, group)
+                await worker.dispatch(subscription)
             except asyncio.CancelledError:
                 if not runner.last_signal:
                     raise
         if worker.start_failure is not None:
             commands.fail(str(worker.start_failure), worker.start_failure.exit_code)
-        if worker.pending_retries:
+        if subscription.left_delayed:
             commands.fail(
-                f"failed messages that still await a retry: {worker.pending_retries}. Run the "
+                f"failed messages that still await a retry: {subscription.left_delayed}. Run the "
                 "worker again later, or make --idle longer than the delay of --retry",
                 1,
             )
@@ -331,54 +240,33 @@ class _Worker:
 
     Attributes:
         start_failure: Why the command could not be started, if that has happened.
-        pending_retries: The number of this worker's failed messages that awaited a retry when it
-            ended for being idle.
     """
 
     def __init__(
-        self, runner: subprocesses.CommandRunner, argv: tuple[str, ...], idle_s: float | None
+        self, client: QueueClient, runner: subprocesses.CommandRunner, argv: tuple[str, ...]
     ) -> None:
         self.start_failure: subprocesses.CannotStart | None = None
-        self.pending_retries = 0
+        self._client = client
         self._runner = runner
         self._argv = argv
-        self._idle_s = idle_s
-        self._failed_ids: set[str] = set()
-        """With `idle_s`, the messages that were nacked and have not arrived here again."""
 
-    async def dispatch(self, inbox: _Inbox, group: asyncio.TaskGroup) -> None:
-        """Start a task in `group` for each message.
+    async def dispatch(self, subscription: Subscription) -> None:
+        """Process the messages until the subscription has ended and all commands have exited.
 
-        Return after a stop signal, when the command cannot be started, or when the worker has had
-        nothing to do for `idle_s`.
+        It ends after a stop signal, when the command cannot be started, or when it is idle.
         """
-        jobs: set[asyncio.Task[None]] = set()
-        stop_signal = asyncio.create_task(self._runner.signaled.wait())
-        try:
-            while True:
-                events: list[asyncio.Future[Any]] = [inbox.arrival, stop_signal, *jobs]
-                finished, _ = await asyncio.wait(
-                    events,
-                    timeout=None if jobs else self._idle_s,
-                    return_when=asyncio.FIRST_COMPLETED,
-                )
-                jobs -= finished
-                if not finished:
-                    # In the other order, both checks would miss a retry that is due between them.
-                    pending_retries = await inbox.count_delayed(self._failed_ids)
-                    if await inbox.is_really_empty():
-                        self.pending_retries = pending_retries
-                        return
-                if stop_signal.done() or self.start_failure is not None:
-                    return
-                if inbox.arrival.done():
-                    jobs.add(group.create_task(self._process(inbox.take())))
-        finally:
-            stop_signal.cancel()
+        async with asyncio.TaskGroup() as group, aclosing(subscription):
+            stopper = group.create_task(self._stop_after_signal())
+            while (delivery := await subscription.next()) is not None:
+                group.create_task(self._process(Message(delivery)))
+            stopper.cancel()
+
+    async def _stop_after_signal(self) -> None:
+        await self._runner.signaled.wait()
+        self._client.stop_consuming()
 
     async def _process(self, message: Message) -> None:
         """Run the command. Failing to settle one message must not stop the other commands."""
-        self._failed_ids.discard(message.id)
         try:
             await self._run_and_settle(message)
         except QueueError as error:
@@ -404,6 +292,7 @@ class _Worker:
                     )
             except subprocesses.CannotStart as error:
                 self.start_failure = error
+                self._client.stop_consuming()
                 await message.give_back()
                 return
             except subprocesses.LeaseExpiring:
@@ -420,6 +309,4 @@ class _Worker:
             terminal.echo(
                 f"{message.id}: exit code {exit_code}, attempt {message.attempt}", error=True
             )
-            if self._idle_s is not None:
-                self._failed_ids.add(message.id)
             await delivery.fail(_describe_exit(exit_code))

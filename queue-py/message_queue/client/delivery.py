@@ -67,6 +67,7 @@ class DeliveryFields(msgspec.Struct, frozen=True):
     topic: str | None = None
     nack_reason: str | None = None
     group_id: str | None = None
+    postponements: int = 0
 
 
 delivered_decoder = msgspec.json.Decoder(DeliveryFields)
@@ -124,6 +125,7 @@ class Delivery:
         self.fields = fields
         self.id = fields.id
         self.receipt = fields.receipt
+        self.subscription = subscription
         self.session = subscription.session
         self.partition = subscription.partition
         self.visibility_ms = subscription.visibility_ms
@@ -149,11 +151,12 @@ class Delivery:
         """Whether the server has rejected the receipt or the client is closed, so acks fail."""
         self.is_abandoned = False
         """Whether the client returns the message although its job may still be running."""
+        self.is_declined = False
+        """Whether a postponement was refused. The job has not run, so its block must not ack."""
         self.was_seen_lost = False
         """Whether `Message.lost` has been true for the application. This is never reset."""
         self.is_removed = False
         """Whether the message was removed while its lease was valid, for example by a purge."""
-        self._subscription = subscription
         self._batch = batch
         self._extension_ms = 0
         """The duration of the last successful `extend`."""
@@ -224,14 +227,15 @@ class Delivery:
 
     def _failure_fields(self, reason: str) -> dict[str, Any]:
         """Return the fields of the nack for a failed job, with the subscription's backoff."""
-        delay_ms = backoff_ms(self._subscription.retry_delay_s, self.fields.attempt)
+        delay_ms = backoff_ms(self.subscription.retry_delay_s, self.fields.attempt)
         return {"delay_ms": delay_ms, **reason_fields(reason)}
 
     @property
     def is_often_returned(self) -> bool:
         """Whether so many deliveries have not counted that an interruption counts as an attempt."""
         deliveries = int(self.fields.receipt.rpartition(".")[2])  # A receipt ends with this number.
-        return deliveries - self.fields.attempt >= MAX_UNCOUNTED_DELIVERIES
+        returns = deliveries - self.fields.attempt - self.fields.postponements
+        return returns >= MAX_UNCOUNTED_DELIVERIES
 
     @property
     def may_be_overtaken(self) -> bool:
@@ -283,7 +287,8 @@ class Delivery:
     @property
     def needs_confirmation(self) -> bool:
         """Whether the message's block must call `confirm_or_return` before its job starts."""
-        return self.may_be_overtaken and not (self.settled or self.session.is_inherited)
+        is_uncertain = self.lost or self.may_be_overtaken
+        return is_uncertain and not (self.settled or self.session.is_inherited)
 
     async def confirm_or_return(self) -> None:
         """Confirm the lease of a message that has waited in the application, as in a thread pool.
@@ -321,7 +326,7 @@ class Delivery:
 
     def settle_in_background(self, op: str, **fields: Any) -> None:
         """Ack, nack or release the message without waiting for the response."""
-        self._mark_settled()
+        self._mark_settled(fields)
         self.session.settle_in_background(op, self, **fields)
 
     def abandon(self, reason: str, *, has_failed: bool = False) -> tuple[str, dict[str, Any]]:
@@ -345,22 +350,38 @@ class Delivery:
         item = {"op": "extend", "message_id": self.id, "receipt": self.receipt, **fields}
         return await self.session.request(self.partition, item, repeatable=repeatable)
 
-    def _mark_settled(self) -> None:
+    def _mark_settled(self, fields: dict[str, Any]) -> None:
         if self.settled:
             raise QueueError(f"message {self.id} has already been settled")
         self.settled = True
-        self._subscription.free_slot()
+        self.subscription.free_slot()
+        if self.subscription.idle is not None and "delay_ms" in fields:
+            self.subscription.idle.returned_ids.add(self.id)
 
     async def fail(self, reason: str) -> None:
         """Nack the message of a failed job, so that it is retried after the backoff."""
         await self.settle("nack", self._failure_fields(reason), is_backoff=True)
+
+    async def postpone(self, delay_ms: int) -> None:
+        """Release the message with a delay. If the cluster refuses that, keep the message."""
+        try:
+            await self.settle("release", {"delay_ms": delay_ms})
+        except Refused as error:
+            self.settled, self.is_declined = False, True
+            self.session.held.setdefault(self.id, self)
+            self.session.mark_started(self)
+            self.subscription.reclaim_slot()
+            if error.body.get("error") == "Unknown field":  # The client's own node runs 0.8.0.
+                detail = "The node runs 0.8.0, and cannot postpone a message. Upgrade all nodes"
+                raise Refused(501, {"error": "Not supported", "detail": detail}) from None
+            raise
 
     async def settle(self, op: str, fields: dict[str, Any], *, is_backoff: bool = False) -> None:
         """Ack, nack or release the message. Raise `LeaseLost` if the lease was lost.
 
         `is_backoff` means that the client has chosen the nack's delay, and so may shorten it.
         """
-        self._mark_settled()
+        self._mark_settled(fields)
         if op != "ack":  # From now on, treat a redelivery as a new message.
             self.session.held.pop(self.id, None)
         await self._complete(op, fields, is_backoff=is_backoff)
@@ -369,21 +390,23 @@ class Delivery:
     def can_overlap_ack(self) -> bool:
         """Whether the end of a successful block calls `ack_without_waiting`."""
         return (
-            self._subscription.overlaps_acks
+            self.subscription.overlaps_acks
             and self.session.is_usable
-            and not (self.settled or self.has_overlapped_ack or self.was_seen_lost)
+            and not (
+                self.settled or self.has_overlapped_ack or self.was_seen_lost or self.is_declined
+            )
         )
 
     def ack_without_waiting(self) -> None:
         """Write the ack to the socket, because the next job may block the event loop."""
-        self._mark_settled()
+        self._mark_settled({})
         self.has_overlapped_ack, self._batch, first_attempt = True, None, None
         if monotonic_ms() <= self._expires_ms and not self.lost:
             item = {"op": "ack", "message_id": self.id, "receipt": self.receipt}
             first_attempt = self.session.connection.send_ack_now(
-                self.partition, item, more=self._subscription.can_continue
+                self.partition, item, more=self.subscription.can_continue
             )
-        self._subscription.track_ack(self._confirm_ack(first_attempt))
+        self.subscription.track_ack(self._confirm_ack(first_attempt))
 
     async def _confirm_ack(self, first_attempt: Awaitable[Reply | None] | None) -> None:
         try:
@@ -405,7 +428,11 @@ class Delivery:
             if first_attempt is not None:
                 if (reply := await first_attempt) is not None and reply.status < 400:
                     return
-            elif op == "ack" and monotonic_ms() > self._expires_ms and not self.is_removed:
+            elif (
+                op == "ack"
+                and monotonic_ms() > self._expires_ms
+                and not (self.is_removed or self.lost)
+            ):
                 # Confirm the lease first. An ack would succeed even if another consumer had
                 # processed the message in the meantime.
                 await self.begin()
@@ -419,7 +446,7 @@ class Delivery:
                     reply = await (send_fitting_delay(send, item) if is_backoff else send(item))
                 if reply.status < 400:
                     break
-                if reply.status == 400 and fields:
+                if reply.status == 400 and op == "nack":
                     # The message counts as settled, so it would stay hidden until its lease ends.
                     self.session.settle_in_background(op, self, **fields | {"delay_ms": 0})
                 if reply.status not in (404, 409):

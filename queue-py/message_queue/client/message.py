@@ -3,7 +3,6 @@
 import asyncio
 import logging
 from collections.abc import Callable, Coroutine
-from decimal import InvalidOperation
 from functools import cached_property, wraps
 from types import TracebackType
 from typing import Any, Self
@@ -13,11 +12,15 @@ import msgspec
 from message_queue.client import tracing
 from message_queue.client._interruptions import is_interruption
 from message_queue.client._reasons import describe_failure, reason_fields
+from message_queue.client.bodies import BodyDecoder, decode_untyped
 from message_queue.client.delivery import Delivery
 from message_queue.client.errors import LeaseLost, QueueError
-from message_queue.vendor.nodekit.client.arguments import Duration, merge_milliseconds
+from message_queue.vendor.nodekit.client.arguments import (
+    Duration,
+    merge_milliseconds,
+    to_milliseconds,
+)
 from message_queue.vendor.nodekit.client.runtime.async_only import AsyncOnly
-from message_queue.vendor.nodekit.formats.json_codec import decode_exactly
 
 log = logging.getLogger(__name__)
 
@@ -42,16 +45,16 @@ def _reject_bare_duration[**P](name: str) -> Callable[[_Method[P]], _Method[P]]:
     return decorate
 
 
-class Message(AsyncOnly):
+class Message[T = Any](AsyncOnly):
     """A delivered message, which is leased to this client until it is settled.
 
     Use it as an asynchronous context manager. The message is acked when the block completes. If the
     block raises an exception, the message is nacked and the exception propagates. Alternatively,
     call one of `ack`, `nack` and `give_back`, once.
 
-    If a message with a group is older than a quarter of a second, entering its block first confirms
-    the lease. If another consumer has received the message meanwhile, that raises `LeaseLost`, and
-    the block does not run.
+    If the client has lost the lease or has been closed, entering the block raises `LeaseLost`, and
+    the block does not run. If a message with a group is older than a quarter of a second, entering
+    its block first confirms the lease.
 
     The block's nack reports the exception's type and the innermost line of your own code as its
     reason. The exception's text is not sent, because it can contain secrets.
@@ -81,8 +84,9 @@ class Message(AsyncOnly):
     `context`.
     """
 
-    def __init__(self, delivery: Delivery) -> None:
+    def __init__(self, delivery: Delivery, decode: BodyDecoder[T] = decode_untyped) -> None:
         self._delivery = delivery
+        self._decode = decode
         self._loop_span = tracing.current_span()
         self._detach_trace: tracing.Detach | None = None
 
@@ -97,7 +101,7 @@ class Message(AsyncOnly):
 
     @property
     def id(self) -> str:
-        """The unique ID of the message."""
+        """The unique ID of the message. Redriving or restoring the message gives it a new one."""
         return self._delivery.id
 
     @property
@@ -153,31 +157,25 @@ class Message(AsyncOnly):
         return self._delivery.fields.queue
 
     @property
-    def body(self) -> Any:
-        """The decoded JSON body, which is the same object on every access.
+    def body(self) -> T:
+        """The decoded JSON body, or an instance of the `type` that was passed to `consume`.
 
-        Changing that object affects neither `text` nor a later delivery of the message. If a number
-        is too large for a float, `Decimal` is used instead.
+        Every access returns the same object. Changing it affects neither `text` nor a later
+        delivery of the message. Without `type`, `Decimal` is used if a number is too large for a
+        float.
 
         Raises:
-            ValueError: A number is too large for Python. The body is still available as `text`.
+            ValueError: The body does not match `type`, or a number is too large for Python. The
+                body is still available as `text`.
         """
         return self._body
 
     @cached_property
-    def _body(self) -> Any:
+    def _body(self) -> T:
         try:
-            return msgspec.json.decode(self._delivery.fields.body)
-        except msgspec.ValidationError:
-            return self._decode_large_numbers()
-
-    def _decode_large_numbers(self) -> Any:
-        try:
-            return decode_exactly(self._delivery.fields.body)
-        except msgspec.ValidationError, InvalidOperation:
-            raise ValueError(
-                f"message {self.id} contains a number that is too large to decode: use its `text`"
-            ) from None
+            return self._decode(self._delivery.fields.body)
+        except ValueError as error:
+            raise ValueError(f"cannot decode the body of message {self.id}: {error}") from None
 
     @property
     def text(self) -> str:
@@ -280,14 +278,26 @@ class Message(AsyncOnly):
             raise TypeError("extend() needs either visibility or visibility_ms")
         await self._delivery.extend(visibility_ms)
 
-    async def give_back(self) -> None:
+    async def give_back(self, *, delay: Duration = 0) -> None:
         """Return an unprocessed message to the queue without counting an attempt.
+
+        Args:
+            delay: How long to wait before the message is delivered again, in seconds or as a
+                `timedelta`. The message keeps its priority and its place in its group, so the rest
+                of the group waits too. It can be postponed any number of times.
 
         Raises:
             LeaseLost: The lease was already lost.
             OutcomeUnknown: No definite response arrived before the timeout.
+            Refused: The delay exceeds 90 days or the message's lifetime (400), or a node of 0.8.0
+                serves the queue (501). The message stays leased, so you can settle it in another
+                way. If you catch this error, the end of the block returns the message instead of
+                acking it.
         """
-        await self._delivery.settle("release", {})
+        if delay_ms := to_milliseconds(delay, "delay"):
+            await self._delivery.postpone(delay_ms)
+        else:
+            await self._delivery.settle("release", {})
 
     async def __aenter__(self) -> Self:
         if self._delivery.needs_confirmation:
@@ -314,6 +324,8 @@ class Message(AsyncOnly):
         if error is None and delivery.can_overlap_ack:
             delivery.ack_without_waiting()
             await asyncio.sleep(0)  # Otherwise, jobs that never await would starve the event loop.
+        elif error is None and delivery.is_declined:
+            delivery.abandon_in_background("the postponement was refused")
         elif error is None:
             if delivery.was_seen_lost and not delivery.is_removed:
                 # The job may have stopped early, so an ack could remove an unprocessed message.

@@ -1,26 +1,29 @@
 """`QueueClient`, the asyncio client for producing and consuming messages."""
 
 import asyncio
+import logging
 from collections.abc import AsyncGenerator, Iterable, Mapping
+from contextlib import aclosing
 from dataclasses import dataclass
 from types import TracebackType
-from typing import Any, Self
+from typing import Any, Self, TypeForm
 
 from message_queue.client._retries import DEFAULT_RETRY_DELAY_S
+from message_queue.client.bodies import UNTYPED, create_decoder, encode_body
 from message_queue.client.delivery import check
 from message_queue.client.errors import QueueError, Refused, from_node_error
+from message_queue.client.idle import MIN_IDLE_S, IdleCheck
 from message_queue.client.items import Reply
 from message_queue.client.message import Message
 from message_queue.client.requests import (
     check_name,
     encode_argument,
-    encode_value,
     hash_batch_key,
     list_bodies,
     message_options,
     quote_name,
 )
-from message_queue.client.session import Session
+from message_queue.client.session import Session, StopSwitch
 from message_queue.client.subscription import Subscription
 from message_queue.core.placement.ring import partition_of
 from message_queue.vendor.nodekit.client.arguments import (
@@ -38,6 +41,8 @@ from message_queue.vendor.nodekit.client.runtime.async_only import AsyncOnly
 from message_queue.vendor.nodekit.client.settings import read_settings
 from message_queue.vendor.nodekit.client.single_copy import send_once
 from message_queue.vendor.nodekit.formats.json_codec import encode
+
+log = logging.getLogger(__name__)
 
 DEFAULT_TIMEOUT_S = 30.0
 MAX_PREFETCH = 1000
@@ -119,6 +124,7 @@ class QueueClient(AsyncOnly):
         self._settings = read_settings("message_queue", urls, token, tls)
         self._timeout_s = to_seconds(DEFAULT_TIMEOUT_S if timeout is None else timeout, "timeout")
         self._session: Session | None = None
+        self._stop = StopSwitch()
         self._is_entered = False
         """Whether `async with` has tied the current session to its process and event loop."""
 
@@ -146,14 +152,20 @@ class QueueClient(AsyncOnly):
 
         This waits up to five seconds for messages that are being processed, and then returns those
         too. It waits for overlapped acks until the client's timeout. When called inside
-        `async with message`, it returns immediately, and the client closes after that block has
-        finished.
+        `async with message`, it returns immediately. That message keeps its lease however long the
+        block takes, and the client closes afterward. To let all jobs finish, call `stop_consuming`.
         """
+        await self._close(asyncio.current_task())
+
+    async def _close(self, worker: object) -> None:
+        """Close the client for a task, or for a thread of the blocking client."""
+        self._stop.is_set = False
         if self._session is not None:
-            await self._session.close()
+            await self._session.close(worker)
 
     def _open_session(self) -> Session:
-        session = self._session = Session(self._settings, self._timeout_s)
+        session = Session(self._settings, self._timeout_s, self._stop)
+        self._session = self._stop.session = session
         session.connection.start()
         return session
 
@@ -168,7 +180,7 @@ class QueueClient(AsyncOnly):
 
     def _is_processing_in(self, worker: object) -> bool:
         """Return whether a thread is inside the `with` block of one of this client's messages."""
-        return self._session is not None and self._session.is_processing_in(worker)
+        return self._session is not None and bool(self._session.blocks_of(worker))
 
     @property
     def timeout_s(self) -> float:
@@ -233,9 +245,10 @@ class QueueClient(AsyncOnly):
 
         Args:
             queue: Name of the queue. It is created if it does not exist.
-            body: A `dict` with `str` keys, a `list`, `str`, `int`, finite `float`, `bool` or None,
-                nested in any way. A consumer would get another type in place of a tuple, an enum
-                or a `Decimal`, so those raise `TypeError`.
+            body: A dataclass, a `msgspec.Struct`, a `dict` with `str` keys, a `list`, `str`, `int`,
+                finite `float`, `bool` or None, nested in any way. A tuple, an enum, a date or a
+                `Decimal` must be in a field that is annotated with its type. Otherwise a consumer
+                would get another type, so the call raises `TypeError`.
             headers: Metadata for consumers. The values must be JSON scalars.
             delay: How long the message stays invisible to consumers, in seconds or as a
                 `timedelta`. It must be shorter than `ttl` and the queue's retention period.
@@ -321,7 +334,7 @@ class QueueClient(AsyncOnly):
         self, name: str, item: dict[str, Any], body: Any, key: str | None, once: bool
     ) -> Reply:
         """Add a message to `item`, and send it to the owner of the queue or topic `name`."""
-        item["body"] = encode_value(body, "body")
+        item["body"] = encode_body(body)
         session = self._current_session()
         if key is not None:
             item["dedupe_id"] = encode_argument(key, "idempotency_key")
@@ -339,7 +352,7 @@ class QueueClient(AsyncOnly):
         once: bool,
     ) -> Reply:
         """Do the same as `_send_one` for a batch of messages with the same options."""
-        messages = [{"body": encode_value(body, "body"), **options} for body in list_bodies(bodies)]
+        messages = [{"body": encode_body(body), **options} for body in list_bodies(bodies)]
         session = self._current_session()
         if key is not None:
             prefix = hash_batch_key(key, len(messages))
@@ -353,17 +366,19 @@ class QueueClient(AsyncOnly):
 
     # --- Consuming --------------------------------------------------------------------------------
 
-    async def consume(
+    async def consume[T = Any](
         self,
         queue: str,
         *,
+        type: TypeForm[T] = UNTYPED,
         prefetch: int = 10,
         visibility: Duration | None = None,
         visibility_ms: int | None = None,
         retry_delay: Duration = DEFAULT_RETRY_DELAY_S,
         overlap_acks: bool = False,
-    ) -> AsyncGenerator[Message]:
-        """Iterate over a queue's messages as they arrive, until the client is closed.
+        idle: Duration | None = None,
+    ) -> AsyncGenerator[Message[T]]:
+        """Iterate over a queue's messages as they arrive, until `stop_consuming` or `close`.
 
         Settle each message by using it as a context manager, or with `ack` or `nack`. Several
         messages can be processed concurrently. Leaving the loop returns the prefetched messages to
@@ -379,6 +394,9 @@ class QueueClient(AsyncOnly):
 
         Args:
             queue: Name of the queue.
+            type: The type of each message's `body`: a dataclass, a `msgspec.Struct`, or any other
+                type that msgspec can decode. Unknown fields are ignored, and missing ones get their
+                defaults. A body is decoded when it is read, so a mismatch fails only that attempt.
             prefetch: Maximum number of unsettled messages, from 1 to 1000.
             visibility: How long a message stays hidden from other consumers if this client crashes,
                 in seconds or as a `timedelta`. While the client runs, it extends the leases. The
@@ -395,6 +413,11 @@ class QueueClient(AsyncOnly):
                 running or unconfirmed, and a crash can repeat that many. A failed ack raises no
                 error, but is logged and sets the message's `lost`. Closing the iterator or the
                 client waits for the acks. `Message.ack` always waits for its confirmation.
+            idle: End the loop when no message has arrived, and none has been inside its block, for
+                this long, in seconds or as a `timedelta`. The minimum is 0.1 seconds. The client
+                first checks with the cluster, so an outage never looks like an empty queue. Delayed
+                messages do not keep the loop running. If this loop has nacked or postponed some of
+                them, it logs a warning.
 
         Yields:
             Each delivered message.
@@ -403,29 +426,77 @@ class QueueClient(AsyncOnly):
             Refused: The server rejected the subscription.
             Untrusted: The nodes' certificates cannot be verified.
             WrongService: The URLs do not lead to the message queue.
-            ValueError: `prefetch`, `visibility` or `retry_delay` is out of range.
+            Unavailable: With `idle`, no node could confirm that the queue is empty before the
+                client's timeout.
+            TypeError: msgspec cannot decode `type`.
+            ValueError: `prefetch`, `visibility`, `retry_delay` or `idle` is out of range.
+        """
+        decode = create_decoder(type)
+        subscription = self._subscribe(
+            queue,
+            prefetch,
+            visibility_ms=merge_milliseconds("visibility", visibility, visibility_ms),
+            retry_delay_s=to_seconds(retry_delay, "retry_delay"),
+            overlaps_acks=overlap_acks,
+            idle_s=None if idle is None else to_seconds(idle, "idle"),
+        )
+        async with aclosing(subscription):
+            while (delivery := await subscription.next()) is not None:
+                yield Message(delivery, decode)
+        if subscription.left_delayed:
+            log.warning(
+                "messages that still await a retry in %s: %d", queue, subscription.left_delayed
+            )
+
+    def _subscribe(
+        self,
+        queue: str,
+        prefetch: int,
+        *,
+        visibility_ms: int | None = None,
+        retry_delay_s: float = DEFAULT_RETRY_DELAY_S,
+        overlaps_acks: bool = False,
+        idle_s: float | None = None,
+        check_timeout_s: float | None = None,
+    ) -> Subscription:
+        """Start the subscription of `consume` or of a command.
+
+        `check_timeout_s` replaces the client's timeout in the check that follows `idle_s`.
         """
         if type(prefetch) is not int or not 1 <= prefetch <= MAX_PREFETCH:
             raise ValueError(f"prefetch must be an integer between 1 and {MAX_PREFETCH}")
-        visibility_ms = merge_milliseconds("visibility", visibility, visibility_ms)
         if visibility_ms is not None and visibility_ms < MIN_VISIBILITY_MS:
             raise ValueError(f"the visibility must be at least {MIN_VISIBILITY_MS} ms")
-        retry_delay_s = to_seconds(retry_delay, "retry_delay")
+        if idle_s is not None and idle_s < MIN_IDLE_S:
+            raise ValueError(f"idle must be at least {MIN_IDLE_S} seconds, got {idle_s}")
         check_name(queue, "queue")
-        session = self._current_session()
+        if self._stop.is_set:
+            log.warning("not consuming from %s, because stop_consuming() has been called", queue)
+        session, timeout_s = self._current_session(), check_timeout_s or self._timeout_s
+        idle = None if idle_s is None else IdleCheck(session, queue, idle_s, timeout_s)
         subscription = Subscription(
-            session, queue, prefetch, visibility_ms, retry_delay_s, overlaps_acks=overlap_acks
+            session,
+            queue,
+            prefetch,
+            visibility_ms,
+            retry_delay_s,
+            overlaps_acks=overlaps_acks,
+            idle=idle,
         )
         session.add_subscription(subscription)
-        try:
-            while (delivery := await subscription.next()) is not None:
-                yield Message(delivery)
-        finally:
-            subscription.close()
-            task = asyncio.current_task() if subscription.acks and session.is_usable else None
-            # A cancellation must not wait for the end of an outage. `close` still waits.
-            if task is not None and not task.cancelling():
-                await asyncio.wait(subscription.acks)
+        return subscription
+
+    def stop_consuming(self) -> None:
+        """End every `consume` loop of this client, and let the running jobs finish.
+
+        Prefetched messages return to their queues without counting an attempt. The client stays
+        open, so running jobs keep their leases, and can produce and ack.
+
+        This returns immediately, and is safe in a signal handler and in any thread. Until the
+        client is closed, a loop that starts later ends immediately too. A signal that arrives while
+        the worker starts is therefore not lost.
+        """
+        self._stop.set()
 
     # --- Topics -----------------------------------------------------------------------------------
 

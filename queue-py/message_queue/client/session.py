@@ -33,6 +33,22 @@ MAX_INTERRUPTED_IDS = 10_000
 """Maximum number of IDs of canceled messages to remember."""
 
 
+class StopSwitch:
+    """The request to end all `consume` loops of a client. It outlives the client's sessions."""
+
+    def __init__(self) -> None:
+        self.is_set = False
+        self.session: Session | None = None
+        """The client's latest session."""
+
+    def set(self) -> None:
+        """End the loops. This takes no lock, so any thread or signal handler may call it."""
+        self.is_set = True
+        if (session := self.session) is not None and session.is_usable:
+            with suppress(RuntimeError):  # Another thread has just closed the event loop.
+                session.loop.call_soon_threadsafe(session.close_subscriptions)
+
+
 class Session:
     """A client's connection and messages, in one process and one event loop.
 
@@ -43,8 +59,9 @@ class Session:
         suspect: The message that is being processed in isolation, if any.
     """
 
-    def __init__(self, settings: Settings, timeout_s: float) -> None:
+    def __init__(self, settings: Settings, timeout_s: float, stop: StopSwitch) -> None:
         self.timeout_s = timeout_s
+        self.stop = stop
         self.loop = asyncio.get_running_loop()
         self.connection = StreamConnection(settings, self._release_stray_delivery)
         self.held: dict[str, Delivery] = {}
@@ -59,8 +76,10 @@ class Session:
         self._tasks: dict[asyncio.Task[None], None] = {}  # An ordered set, for simulations.
         self._in_progress: set[Delivery] = set()
         """Messages that the application is processing."""
-        self._idle = asyncio.Event()
-        """Set whenever `_in_progress` becomes empty."""
+        self._finished = asyncio.Event()
+        """Set whenever a message leaves `_in_progress`."""
+        self._closers: set[Delivery] = set()
+        """Messages inside whose blocks `close` was called. It waits for them without a limit."""
         self._interrupted: set[str] = set()
         """IDs of messages whose processing was canceled while this client stayed open."""
         self._closing: asyncio.Task[None] | None = None
@@ -127,36 +146,35 @@ class Session:
         self._tasks[task] = None
         task.add_done_callback(self._tasks.pop)
 
-    async def close(self) -> None:
-        """Return the messages and disconnect. See `QueueClient.close`."""
+    async def close(self, worker: object) -> None:
+        """Return the messages and disconnect, for a task or thread. See `QueueClient.close`."""
         if self.is_inherited:
             return
-        current_task = asyncio.current_task()  # Raises RuntimeError if no event loop is running.
         if self.loop.is_closed():  # The lease keeper has already returned the held messages.
             self.connection.closed = True
             return
         if self._closing is None:
             self._closing = asyncio.create_task(self._close())
-        if not self.is_processing_in(current_task):
+        if own_blocks := self.blocks_of(worker):
+            self._closers.update(own_blocks)
+        else:
             await asyncio.shield(self._closing)
 
     async def _close(self) -> None:
         try:
-            for subscription in list(self._subscriptions):
-                subscription.close()
+            self.close_subscriptions()
             if self._tasks and self.connection.connected:
                 with suppress(TimeoutError):
                     async with ResponseTimeout(UNSUBSCRIBE_TIMEOUT_S):
                         await asyncio.wait(self._tasks)
             await self.wait_until_idle(CLOSE_TIMEOUT_S)
+            for delivery in list(self.held.values()):
+                if delivery not in self._closers and not delivery.settled:
+                    self._return_unfinished(delivery)
+            while self._closers & self._in_progress:
+                await self._wait_for_finish()
             while self.acks:  # Each ends within the client's timeout.
                 await asyncio.wait(self.acks)
-            for delivery in self.held.values():
-                log.warning(
-                    "returning message %s to the queue although it is still being processed",
-                    delivery.id,
-                )
-                delivery.lost = True
         finally:
             try:
                 if self._has_subscribed:
@@ -166,6 +184,14 @@ class Session:
             await self._producer.wait_closed()
             if self._tasks:
                 await asyncio.wait(self._tasks)  # Their requests have ended with the connection.
+
+    def _return_unfinished(self, delivery: Delivery) -> None:
+        log.warning(
+            "returning message %s to the queue although it is still being processed", delivery.id
+        )
+        delivery.lost = True
+        op, fields = delivery.abandon("the worker stopped during the job")
+        self.settle_in_background(op, delivery, **fields)
 
     # --- Subscriptions ----------------------------------------------------------------------------
 
@@ -179,13 +205,18 @@ class Session:
         self._subscriptions.append(subscription)
         self.connection.add_subscription(subscription)
 
+    def close_subscriptions(self) -> None:
+        """End every `consume` loop, and return the prefetched messages."""
+        for subscription in list(self._subscriptions):
+            subscription.close()
+
     def remove_subscription(self, subscription: Subscription) -> None:
         """Stop tracking a closed subscription."""
         self._subscriptions.remove(subscription)
         self.connection.remove_subscription(subscription)
 
     async def wait_for_deliveries(self, partition: int) -> None:
-        """Wait for the deliveries in transit to a subscription that has failed."""
+        """Wait for the deliveries in transit from a partition."""
         # The response arrives after all earlier deliveries. No subscription has the ID 0, so the
         # request changes nothing.
         item = {"op": "unsubscribe", "subscription": 0}
@@ -204,9 +235,17 @@ class Session:
 
     # --- Messages ---------------------------------------------------------------------------------
 
-    def is_processing_in(self, worker: object) -> bool:
-        """Return whether a task or thread is inside the block of one of the held messages."""
-        return any(delivery.worker is worker for delivery in list(self.held.values()))
+    def blocks_of(self, worker: object) -> list[Delivery]:
+        """Return the held messages whose blocks a task or thread is inside."""
+        return [delivery for delivery in list(self.held.values()) if delivery.worker is worker]
+
+    def has_running_jobs(self, subscription: Subscription) -> bool:
+        """Return whether a subscription has a message that is inside its block or being settled."""
+        return any(
+            delivery.subscription is subscription
+            and (delivery.settled or delivery.worker is not None)
+            for delivery in self._in_progress
+        )
 
     def mark_started(self, delivery: Delivery) -> None:
         """Record that the application has started to process a message."""
@@ -220,8 +259,7 @@ class Session:
         if self.held.get(delivery.id) is delivery:
             del self.held[delivery.id]
         self._in_progress.discard(delivery)
-        if not self._in_progress:
-            self._idle.set()
+        self._finished.set()
 
     def settle_in_background(self, op: str, delivery: Delivery, **fields: Any) -> None:
         """Settle a message through the lease keeper, which does not depend on this event loop."""
@@ -251,5 +289,8 @@ class Session:
         with suppress(TimeoutError):
             async with asyncio.timeout(within_s):
                 while self._in_progress:
-                    self._idle.clear()
-                    await self._idle.wait()
+                    await self._wait_for_finish()
+
+    async def _wait_for_finish(self) -> None:
+        self._finished.clear()
+        await self._finished.wait()

@@ -19,12 +19,14 @@ from typing import Any
 
 from message_queue.client.delivery import GROUP_TRUST_MS, Delivery, DeliveryBatch, delivered_decoder
 from message_queue.client.errors import OutcomeUnknown, QueueError, Refused, Unavailable
+from message_queue.client.idle import FAILOVER_S, IdleCheck
 from message_queue.client.items import Reply
 from message_queue.client.leases import Consumer
 from message_queue.client.link import Link
 from message_queue.client.session import Session
 from message_queue.core.placement.ring import partition_of
 from message_queue.vendor.nodekit.formats.json_codec import encode
+from message_queue.vendor.nodekit.system.tasks import wait_for_event
 
 log = logging.getLogger(__name__)
 
@@ -50,6 +52,7 @@ class Subscription:
         retry_delay_s: float,
         *,
         overlaps_acks: bool = False,
+        idle: IdleCheck | None = None,
     ) -> None:
         self.session = session
         self.partition = partition_of(queue)
@@ -57,8 +60,12 @@ class Subscription:
         """The lease duration of the latest delivery: the requested one, or the queue's setting."""
         self.retry_delay_s = retry_delay_s
         self.overlaps_acks = overlaps_acks
+        self.idle = idle
+        """The check by which the subscription ends when it is idle, or None if it never does."""
         self.acks: dict[asyncio.Task[None], None] = {}
         """An ordered set of the tasks that wait for the responses to overlapped acks."""
+        self.left_delayed = 0
+        """If the subscription has ended for being idle, the `delayed_count` of its last check."""
         self.link: Link | None = None
         self._requested_visibility_ms = visibility_ms
         self._queue = queue
@@ -72,12 +79,16 @@ class Subscription:
         self._unsettled = 0
         """Number of unsettled messages, including those in the buffer."""
         self._unsent_credit = 0
+        """This is negative if a message was reclaimed after its credit had been sent."""
         self._confirmation_size = 1
         """The number of buffered messages that the last confirmation of leases covered."""
         self._confirmed_s = -math.inf
         """The event loop's time at which that confirmation ended."""
         self._arrived = asyncio.Event()
-        """Wakes `next` after a delivery, a confirmed ack, an error or `close`."""
+        """Wakes `next` after a delivery, a confirmed ack, an error or `close`.
+
+        With `idle`, each settlement sets it too, which restarts the idle time.
+        """
         self._closed = False
         self._error: QueueError | None = None
 
@@ -139,7 +150,7 @@ class Subscription:
 
     def take_credit_item(self) -> bytes | None:
         """Return an item with the credit that was freed since the last call, or None."""
-        if not self._unsent_credit:
+        if self._unsent_credit <= 0:
             return None
         credit, self._unsent_credit = self._unsent_credit, 0
         return encode({"op": "credit", "subscription": self._cid, "credit": credit})
@@ -175,6 +186,8 @@ class Subscription:
                 continue
             delivery = held[fields.id] = Delivery(fields, self, batch, leased_ms)
             self._buffer.append(delivery)
+            if self.idle is not None:
+                self.idle.returned_ids.discard(fields.id)
             self._unsettled += 1
         if has_groups and self.link is not None:
             # The age of a delivery counts from a ping, so the next ones need a recent one.
@@ -197,13 +210,16 @@ class Subscription:
         if self.session.is_inherited:  # The buffered messages belong to the parent process.
             self.session.check_usable()
         while True:
-            while not self._buffer or (self.acks and self._unfinished >= self._prefetch):
+            if self.session.stop.is_set:
+                self.close()
+            if not self._buffer or (self.acks and self._unfinished >= self._prefetch):
                 if self._error is not None and not self._buffer:
                     raise self._error
                 if self._closed:
                     return None
                 self._arrived.clear()
-                await self._arrived.wait()
+                await (self._arrived.wait() if self.idle is None else self._wait_or_end(self.idle))
+                continue
             delivery = self._buffer[0]
             if delivery.lost or delivery.is_removed:
                 # The application has not seen this message, so drop it silently.
@@ -216,6 +232,31 @@ class Subscription:
                 return delivery
             else:
                 await self._prepare_to_start(delivery)
+
+    async def _wait_or_end(self, idle: IdleCheck) -> None:
+        """Wait for `_arrived`, or close the subscription if it is idle and the queue is empty."""
+        await wait_for_event(self._arrived, idle.idle_s)
+        if self._arrived.is_set() or self.session.has_running_jobs(self):
+            return
+        # The check can last through an outage, which must not hold up a stop.
+        check = asyncio.create_task(self._is_drained(idle))
+        arrival = asyncio.create_task(self._arrived.wait())
+        try:
+            await asyncio.wait((check, arrival), return_when=asyncio.FIRST_COMPLETED)
+        finally:
+            check.cancel()
+            arrival.cancel()
+        if not self._arrived.is_set() and check.result():
+            self.left_delayed = idle.delayed_count
+            self.close()
+
+    async def _is_drained(self, idle: IdleCheck) -> bool:
+        if await idle.has_ready_messages():
+            if self._unsettled:  # The ready messages may wait for credit or for their group's head.
+                return False
+            await asyncio.sleep(FAILOVER_S)
+        await self.session.wait_for_deliveries(self.partition)
+        return True
 
     @property
     def _unfinished(self) -> int:
@@ -257,6 +298,13 @@ class Subscription:
         """Record that a message was settled, which frees one credit."""
         self._unsettled -= 1
         self._add_credit()
+        if self.idle is not None:
+            self._arrived.set()
+
+    def reclaim_slot(self) -> None:
+        """Undo `free_slot`, because the message is unsettled again."""
+        self._unsettled += 1
+        self._unsent_credit -= 1
 
     def track_ack(self, confirmation: Coroutine[Any, Any, None]) -> None:
         """Run the wait for an overlapped ack's response in the background."""
@@ -279,3 +327,11 @@ class Subscription:
             self._leave_link()
         while self._buffer:
             self._buffer.popleft().settle_in_background("release")
+
+    async def aclose(self) -> None:
+        """Call `close`, and wait for the overlapped acks."""
+        self.close()
+        task = asyncio.current_task() if self.acks and self.session.is_usable else None
+        # A cancellation must not wait for the end of an outage. Closing the client still waits.
+        if task is not None and not task.cancelling():
+            await asyncio.wait(self.acks)

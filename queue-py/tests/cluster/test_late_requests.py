@@ -44,7 +44,7 @@ SENT_ONCE = {
 }
 SETTLEMENTS = ("ack", "nack", "give_back")
 # `consume` only leases messages to its connection, and `close` returns them like `give_back`.
-WITHOUT_OWN_WRITES = {"subscriptions", "consume", "close", "inner", "reset_state"}
+WITHOUT_OWN_WRITES = {"subscriptions", "consume", "stop_consuming", "close", "inner", "reset_state"}
 _numbers = itertools.count()
 
 

@@ -222,3 +222,13 @@ def simulate[T](
     except Exception as error:
         error.add_note(f"seed {seed}")
         raise
+
+
+def run_program[T](root: Path, work: Callable[[World, QueueClient], Awaitable[T]]) -> T:
+    """Run `work` with an open client in a program of a new world, and return its result."""
+
+    async def main(world: World) -> T:
+        async with asyncio.timeout(600), world.client() as client:
+            return await work(world, client)
+
+    return simulate(1, root, lambda world: world.program().run(main(world)), initial_nodes=3)

@@ -27,7 +27,7 @@ class FakeClient(QueueClient):
         super().__init__("nowhere")
         self.last_request = b""
         self.reply = Reply(201, {"id": "a", "ids": ["a"]})
-        self._session = Session(self._settings, 1.0)
+        self._session = Session(self._settings, 1.0, self._stop)
         self._session.connection.request = self._record  # type: ignore[method-assign]
 
     async def _record(self, partition: int, item: dict[str, Any], **options: Any) -> Reply:

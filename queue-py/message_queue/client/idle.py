@@ -1,0 +1,68 @@
+"""The rule by which a subscription ends when its queue is drained.
+
+The client waits silently while it connects or fails over, and while there is no quorum. A time
+without deliveries therefore does not prove that the queue is empty, so the client asks the cluster.
+"""
+
+from typing import Any, Final
+
+from message_queue.client.errors import Refused, from_node_error
+from message_queue.client.requests import quote_name
+from message_queue.client.session import Session
+from message_queue.vendor.nodekit.client.errors import NodeError
+from message_queue.vendor.nodekit.client.failover import limits_for
+from message_queue.vendor.nodekit.client.messages import Request, Safety
+
+MIN_IDLE_S: Final = 0.1
+FAILOVER_S: Final = 3.0
+"""How much longer to wait if a queue has ready messages although none has arrived."""
+MAX_PEEKED: Final = 1000
+
+
+class IdleCheck:
+    """The requests that precede the end of an idle subscription.
+
+    Attributes:
+        idle_s: How long no job must have run, and no message must have arrived.
+        returned_ids: The messages that the subscription has nacked or postponed, and that have not
+            arrived there again.
+        delayed_count: How many of those were delayed at the last check, or may have been.
+    """
+
+    def __init__(self, session: Session, queue: str, idle_s: float, timeout_s: float) -> None:
+        self.idle_s = idle_s
+        self.returned_ids: set[str] = set()
+        self.delayed_count = 0
+        self._session = session
+        self._path = f"/queues/{quote_name(queue, 'queue')}"
+        self._timeout_s = timeout_s
+
+    async def has_ready_messages(self) -> bool:
+        """Return whether the queue has ready messages, and update `delayed_count`.
+
+        Raises:
+            QueueError: The cluster cannot serve the queue.
+        """
+        # In the other order, both requests would miss a retry that is due between them.
+        self.delayed_count = await self._count_delayed()
+        return bool((await self._get(self._path)).get("ready"))
+
+    async def _count_delayed(self) -> int:
+        if not self.returned_ids:
+            return 0
+        page = await self._get(f"{self._path}/peek?state=delayed&max={MAX_PEEKED}")
+        listed_ids = self.returned_ids.intersection(item["id"] for item in page.get("messages", ()))
+        return min(len(self.returned_ids), len(listed_ids) + int(page.get("omitted", 0)))
+
+    async def _get(self, target: str) -> dict[str, Any]:
+        """Return the body of a response, which is empty if the queue does not exist."""
+        request, limits = Request("GET", target, Safety.READ), limits_for(self._timeout_s)
+        try:
+            response = await self._session.connection.group.send(request, limits)
+        except NodeError as error:
+            raise from_node_error(error) from None
+        if response.status == 404:
+            return {}
+        if response.status >= 400:
+            raise Refused(response.status, response.fields())
+        return response.fields()
