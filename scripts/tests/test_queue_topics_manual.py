@@ -92,6 +92,31 @@ async def test_message_options_in_python(tmp_path):
         assert await consume_bodies("invoices") == [{"order": 17}]
 
 
+async def test_production_worker_retries_limits_and_stops(tmp_path, queue_node, cache_node):
+    example = python_program("queue-py/docs/python.md", "Write a production worker")
+    assert len(example.splitlines()) <= 20
+    (tmp_path / "worker.py").write_text(example)
+    package_paths = [str(main_file_of(service).parent) for service in ("queue", "cache")]
+    env = {"PYTHONPATH": os.pathsep.join(package_paths), "PYTHONUNBUFFERED": "1"}
+    async with QueueClient() as client:
+        # One change of the minute admits 200 jobs.
+        await client.produce_many("emails", [{"to": 7}, *({"to": str(n)} for n in range(250))])
+
+        async def is_limited():
+            stats = await client.queue("emails")
+            return stats.delayed >= 50 and not stats.ready
+
+        with start_recipe(tmp_path / "worker.py", cwd=tmp_path, env=env) as worker:
+            await worker.wait_log("attempt 2 failed")
+            await until(is_limited)
+            assert await worker.terminate() == 0
+        stats = await client.queue("emails")
+    lines = (tmp_path / "recipe.log").read_text().splitlines()
+    sent = [line for line in lines if line.startswith("sending to")]
+    assert 98 <= len(set(sent)) == len(sent) <= 200
+    assert (stats.in_flight, stats.ready + stats.delayed + stats.dead) == (0, 251 - len(sent))
+
+
 GATED_JOB = """
 import os, signal, sys, time
 signal.signal(signal.SIGINT, signal.default_int_handler)

@@ -92,7 +92,7 @@ async def run_consumer_examples(runner):
     def resize(body):
         if failures:
             raise failures.pop()
-        processed.append(body)
+        processed.append(body["path"] if isinstance(body, dict) else body.path)
 
     async def upload(body):
         resize(body)
@@ -103,7 +103,7 @@ async def run_consumer_examples(runner):
         names = {"resize": resize, "upload": upload, "asyncio": asyncio}
         async with runner.background_program(example, **names):
             await until(
-                lambda: all({"resize": name} in processed for name in pictures),
+                lambda: pictures <= set(processed),
                 "all messages are processed",
             )
 
