@@ -31,12 +31,20 @@ from typing import Any, Concatenate, Self
 
 from message_queue import client
 from message_queue.client import (
+    IncompleteList,
+    IncompleteRedrive,
     LeaseLost,
     MessageId,
     OutcomeUnknown,
+    Peeked,
+    PeekedMessage,
     Published,
     QueueError,
+    QueueInfo,
+    QueueSettings,
+    Redriven,
     Refused,
+    TopicInfo,
     Unavailable,
     Untrusted,
     WrongService,
@@ -58,14 +66,22 @@ from message_queue.vendor.nodekit.client.runtime.blocking import (
 )
 
 __all__ = [
+    "IncompleteList",
+    "IncompleteRedrive",
     "LeaseLost",
     "Message",
     "MessageId",
     "OutcomeUnknown",
+    "Peeked",
+    "PeekedMessage",
     "Published",
     "QueueClient",
     "QueueError",
+    "QueueInfo",
+    "QueueSettings",
+    "Redriven",
     "Refused",
+    "TopicInfo",
     "Unavailable",
     "Untrusted",
     "WrongService",
@@ -409,3 +425,12 @@ class QueueClient(Blocking[client.QueueClient]):
     subscribe = _wrap_request(client.QueueClient.subscribe)
     unsubscribe = _wrap_request(client.QueueClient.unsubscribe)
     subscriptions = _wrap_request(client.QueueClient.subscriptions)
+    topics = _wrap_request(client.QueueClient.topics)
+    create_queue = _wrap_request(client.QueueClient.create_queue)
+    configure = _wrap_request(client.QueueClient.configure)
+    queues = _wrap_request(client.QueueClient.queues)
+    queue = _wrap_request(client.QueueClient.queue)
+    peek = _wrap_request(client.QueueClient.peek)
+    purge = _wrap_request(client.QueueClient.purge)
+    delete_queue = _wrap_request(client.QueueClient.delete_queue)
+    redrive = _wrap_request(client.QueueClient.redrive)

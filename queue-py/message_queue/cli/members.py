@@ -5,7 +5,7 @@ from collections.abc import Sequence
 
 import click
 
-from message_queue.cli.program import POLL_INTERVAL_S, call, connection_options, main
+from message_queue.cli.program import call, connection_options, main
 from message_queue.vendor.nodekit.cli import commands, progress, terminal
 from message_queue.vendor.nodekit.cli.members import group
 from message_queue.vendor.nodekit.cli.members.adapter import (
@@ -19,6 +19,7 @@ from message_queue.vendor.nodekit.cli.members.adapter import (
 from message_queue.vendor.nodekit.client.admin_client import RejectedError
 from message_queue.vendor.nodekit.client.credentials import Token
 
+POLL_INTERVAL_S = 0.2
 _ADD_HELP = """
 To cancel a join, remove the node. To cancel the join of a cluster's second node, that node must
 run, if necessary with an empty directory, because two replicas have no majority without it.

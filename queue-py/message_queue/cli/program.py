@@ -1,7 +1,7 @@
 """The `message-queue` command group, and the helpers that its subcommands share."""
 
 import sys
-from collections.abc import Callable, Iterator, Mapping
+from collections.abc import Awaitable, Callable, Iterator, Mapping, Sequence
 from contextlib import contextmanager, suppress
 from math import isfinite
 from typing import Any, get_args
@@ -12,13 +12,17 @@ import msgspec
 
 from message_queue.cli.quorums import find_quorums
 from message_queue.client import (
+    IncompleteList,
     OutcomeUnknown,
     QueueError,
+    QueueInfo,
     Refused,
+    TopicInfo,
     Unavailable,
     Untrusted,
     WrongService,
 )
+from message_queue.client.administration import Administration
 from message_queue.vendor.nodekit.cli import (
     commands,
     dev_cluster,
@@ -28,11 +32,11 @@ from message_queue.vendor.nodekit.cli import (
 )
 from message_queue.vendor.nodekit.client import admin_client
 from message_queue.vendor.nodekit.client.credentials import Token
+from message_queue.vendor.nodekit.client.failover import Limits
+from message_queue.vendor.nodekit.client.group import NodeGroup
 from message_queue.vendor.nodekit.config.settings import Right
 from message_queue.vendor.nodekit.deployment import init_command
 from message_queue.vendor.nodekit.lifecycle.safe_to_stop import Quorum
-
-POLL_INTERVAL_S = 0.2
 
 
 def _find_quorums(statuses: Mapping[str, Any]) -> Iterator[Quorum | str]:
@@ -109,8 +113,47 @@ def exit_on_client_error(context: str = "") -> Iterator[None]:
         commands.fail(f"{context}{error}", 2)
 
 
+class CommandClient(Administration):
+    """The client's administration methods, with the time limits of a command.
+
+    Attributes:
+        on_progress: Receives the moved and the expected number of messages during a redrive.
+    """
+
+    def __init__(self, group: NodeGroup, limits: Limits) -> None:
+        self.on_progress: Callable[[int, int], None] = lambda moved, expected: None
+        self._group = group
+        self._limits = limits
+
+    def _connect(self) -> tuple[NodeGroup, Limits]:
+        return self._group, self._limits
+
+    def _report_progress(self, moved: int, expected: int) -> None:
+        self.on_progress(moved, expected)
+
+
+def administer[T](
+    url: tuple[str, ...],
+    token: Token | None,
+    action: Callable[[CommandClient], Awaitable[T]],
+    wait_s: float = 0.0,
+) -> T:
+    """Return the result of `action`, or print the client's error and exit.
+
+    `wait_s` is how long a node may need for each request, in addition to the usual timeout.
+    """
+
+    async def run() -> T:
+        limits = admin_client.command_limits(admin_client.REQUEST_TIMEOUT_S, wait_s)
+        async with admin_client.connect(url, token, commands.tls_context()) as group:
+            return await action(CommandClient(group, limits))
+
+    with exit_on_client_error():
+        return commands.run_or_exit(run())
+
+
 def call(url: tuple[str, ...], token: Token | None, method: str, path: str, **options: Any) -> Any:
-    """Send an HTTP request and return its decoded response, or print the error and exit."""
+    """Send a request that the client has no method for. Return its decoded response, or exit."""
     with exit_on_client_error():
         return commands.run_or_exit(
             admin_client.request(
@@ -119,27 +162,22 @@ def call(url: tuple[str, ...], token: Token | None, method: str, path: str, **op
         )
 
 
-def print_list(
-    url: tuple[str, ...], token: Token | None, name: str, print_rows: Callable[[list[Any]], None]
+async def print_list(
+    listing: Awaitable[Sequence[QueueInfo | TopicInfo]], print_rows: Callable[[list[Any]], None]
 ) -> None:
     """Print all queues or topics. If some are missing, print the others and exit with an error."""
-
-    async def fetch_and_print() -> None:
-        try:
-            print_rows(await admin_client.list_all(url, name, token, commands.tls_context()))
-        except admin_client.IncompleteListError as error:
-            print_rows(error.rows)
-            commands.fail(str(error), commands.EXIT_UNAVAILABLE)
-
-    commands.run_or_exit(fetch_and_print())
+    try:
+        print_rows([item.raw for item in await listing])
+    except IncompleteList as error:
+        print_rows([item.raw for item in error.items])
+        commands.fail(str(error), commands.EXIT_UNAVAILABLE)
 
 
-async def find_queue(url: tuple[str, ...], token: Token | None, queue: str) -> Any:
+async def find_queue(client: CommandClient, queue: str) -> QueueInfo | None:
     """Return a queue's statistics, or None if it does not exist or the token does not cover it."""
-    with suppress(admin_client.RejectedError):
-        return await admin_client.request(
-            url, "GET", path_of("queues", queue), token=token, tls=commands.tls_context()
-        )
+    with suppress(Refused):
+        return await client.queue(queue)
+    return None
 
 
 def path_of(*segments: str) -> str:

@@ -12,6 +12,7 @@ from message_queue.blocking import Published, QueueClient
 from message_queue.cli.lines import Line, LineError, read_lines
 from message_queue.cli.program import (
     Seconds,
+    administer,
     connection_options,
     exit_on_client_error,
     find_queue,
@@ -195,8 +196,8 @@ def _batch_limit(url: tuple[str, ...], token: Token | None, queue: str) -> int:
     A queue stores a batch only if all of it fits, so a queue with a `max_length` gets small ones.
     """
     # Without statistics, the produce creates the queue or reports the error.
-    stats = commands.run_or_exit(find_queue(url, token, queue))
-    max_length: int | None = stats["settings"]["max_length"] if stats else None
+    info = administer(url, token, lambda client: find_queue(client, queue))
+    max_length = info.settings.max_length if info else None
     return min(MAX_BATCH_MESSAGES, max_length // 10 + 1) if max_length else MAX_BATCH_MESSAGES
 
 

@@ -6,11 +6,10 @@ from typing import Any
 import click
 
 from message_queue.cli.program import (
-    call,
+    administer,
     confirm,
     connection_options,
     main,
-    path_of,
     print_list,
     yes_option,
 )
@@ -28,7 +27,8 @@ def topics(url: tuple[str, ...], token: Token | None, as_json: bool) -> None:
     PENDING counts the messages that have not reached the queue yet, for example because it is full.
     The exit code is 69 if some topics cannot be listed, because they have no owner.
     """
-    print_list(url, token, "topics", partial(_print_topics, as_json=as_json))
+    print_rows = partial(_print_topics, as_json=as_json)
+    administer(url, token, lambda client: print_list(client.topics(), print_rows))
 
 
 def _print_topics(rows: list[Any], *, as_json: bool) -> None:
@@ -46,7 +46,7 @@ def _print_topics(rows: list[Any], *, as_json: bool) -> None:
 @click.argument("topic")
 def create_topic(url: tuple[str, ...], token: Token | None, topic: str) -> None:
     """Create TOPIC unless it exists, so that it accepts messages before it has subscribers."""
-    call(url, token, "PUT", path_of("topics", topic))
+    administer(url, token, lambda client: client.create_topic(topic))
 
 
 @main.command("delete-topic", short_help="Delete a topic with its subscriptions.")
@@ -55,10 +55,9 @@ def create_topic(url: tuple[str, ...], token: Token | None, topic: str) -> None:
 @click.argument("topic")
 def delete_topic(url: tuple[str, ...], token: Token | None, yes: bool, topic: str) -> None:
     """Delete TOPIC with its subscriptions and their pending messages. The queues remain."""
-    path = path_of("topics", topic)
-    call(url, token, "GET", path)  # Report a mistyped name.
+    administer(url, token, lambda client: client.subscriptions(topic))  # Report a mistyped name.
     confirm(f"Delete {terminal.escape(topic)} with all its subscriptions?", yes)
-    call(url, token, "DELETE", path)
+    administer(url, token, lambda client: client.delete_topic(topic))
 
 
 @main.command(short_help="Subscribe a queue to a topic.")
@@ -106,8 +105,8 @@ def subscribe(
     wildcard condition. A single condition needs no list. The key "$or" holds a list of filters, of
     which one must match.
     """  # noqa: D301 - click's \b marker needs a regular string
-    body = {"filter": _parse_filter(filters)}
-    call(url, token, "PUT", path_of("topics", topic, "subscriptions", queue), body=body)
+    conditions = _parse_filter(filters)
+    administer(url, token, lambda client: client.subscribe(topic, queue, filter=conditions))
 
 
 def _parse_filter(filters: tuple[str, ...]) -> Any:
@@ -136,7 +135,6 @@ def _parse_filter(filters: tuple[str, ...]) -> Any:
 @click.argument("queue")
 def unsubscribe(url: tuple[str, ...], token: Token | None, topic: str, queue: str) -> None:
     """Remove the subscription of QUEUE to TOPIC. The queue keeps the messages that it has."""
-    subscriptions = call(url, token, "GET", path_of("topics", topic))["subscriptions"]
-    if not any(subscription["queue"] == queue for subscription in subscriptions):
+    if queue not in administer(url, token, lambda client: client.subscriptions(topic)):
         commands.fail(f"{queue} is not subscribed to {topic}", 1)
-    call(url, token, "DELETE", path_of("topics", topic, "subscriptions", queue))
+    administer(url, token, lambda client: client.unsubscribe(topic, queue))

@@ -19,6 +19,7 @@ suspended or the cluster is unreachable for too long. Another consumer may then 
 In that case, `message.lost` becomes true and `async with message` raises `LeaseLost`.
 """
 
+from message_queue.client.administration import IncompleteList, IncompleteRedrive
 from message_queue.client.errors import (
     LeaseLost,
     OutcomeUnknown,
@@ -30,16 +31,32 @@ from message_queue.client.errors import (
 )
 from message_queue.client.message import Message
 from message_queue.client.queue_client import MessageId, Published, QueueClient
+from message_queue.client.results import (
+    Peeked,
+    PeekedMessage,
+    QueueInfo,
+    QueueSettings,
+    Redriven,
+    TopicInfo,
+)
 
 __all__ = [
+    "IncompleteList",
+    "IncompleteRedrive",
     "LeaseLost",
     "Message",
     "MessageId",
     "OutcomeUnknown",
+    "Peeked",
+    "PeekedMessage",
     "Published",
     "QueueClient",
     "QueueError",
+    "QueueInfo",
+    "QueueSettings",
+    "Redriven",
     "Refused",
+    "TopicInfo",
     "Unavailable",
     "Untrusted",
     "WrongService",

@@ -9,9 +9,10 @@ from types import TracebackType
 from typing import Any, Self, TypeForm
 
 from message_queue.client._retries import DEFAULT_RETRY_DELAY_S
+from message_queue.client.administration import Administration
 from message_queue.client.bodies import UNTYPED, create_decoder, encode_body
 from message_queue.client.delivery import check
-from message_queue.client.errors import QueueError, Refused, from_node_error
+from message_queue.client.errors import QueueError
 from message_queue.client.idle import MIN_IDLE_S, IdleCheck
 from message_queue.client.items import Reply
 from message_queue.client.message import Message
@@ -21,7 +22,6 @@ from message_queue.client.requests import (
     hash_batch_key,
     list_bodies,
     message_options,
-    quote_name,
 )
 from message_queue.client.session import Session, StopSwitch
 from message_queue.client.subscription import Subscription
@@ -34,13 +34,10 @@ from message_queue.vendor.nodekit.client.arguments import (
     to_seconds,
 )
 from message_queue.vendor.nodekit.client.credentials import Token
-from message_queue.vendor.nodekit.client.errors import NodeError
-from message_queue.vendor.nodekit.client.failover import limits_for
-from message_queue.vendor.nodekit.client.messages import Request, Safety
+from message_queue.vendor.nodekit.client.failover import Limits, limits_for
+from message_queue.vendor.nodekit.client.group import NodeGroup
 from message_queue.vendor.nodekit.client.runtime.async_only import AsyncOnly
 from message_queue.vendor.nodekit.client.settings import read_settings
-from message_queue.vendor.nodekit.client.single_copy import send_once
-from message_queue.vendor.nodekit.formats.json_codec import encode
 
 log = logging.getLogger(__name__)
 
@@ -76,7 +73,7 @@ class Published:
     duplicate: bool | None
 
 
-class QueueClient(AsyncOnly):
+class QueueClient(Administration, AsyncOnly):
     """An asyncio client for the message queue.
 
     The client connects on first use, sends each request to the queue's owner if that node is among
@@ -588,107 +585,10 @@ class QueueClient(AsyncOnly):
         reply = await self._send_many(topic, item, bodies, options, idempotency_key, once)
         return Published(check(reply)["copies"], _is_duplicate(reply))
 
-    async def create_topic(self, topic: str) -> None:
-        """Create a topic unless it exists, so that it accepts messages before it has subscribers.
-
-        Args:
-            topic: Name of the topic.
-
-        Raises:
-            OutcomeUnknown: The request may have taken effect, or may still run after later calls.
-                The same holds for a canceled call, which logs a warning.
-            QueueError: The request failed for another reason, and had no effect.
-        """
-        await self._call("PUT", f"/topics/{quote_name(topic, 'topic')}")
-
-    async def delete_topic(self, topic: str) -> None:
-        """Delete a topic with its subscriptions, if it exists. This needs the `admin` permission.
-
-        The queues keep the messages that they have already received.
-
-        Args:
-            topic: Name of the topic.
-
-        Raises:
-            OutcomeUnknown: The request may have taken effect, or may still run after later calls.
-                The same holds for a canceled call, which logs a warning.
-            QueueError: The request failed for another reason, and had no effect.
-        """
-        await self._call("DELETE", f"/topics/{quote_name(topic, 'topic')}")
-
-    async def subscribe(
-        self, topic: str, queue: str, *, filter: Mapping[str, Any] | None = None
-    ) -> None:
-        """Subscribe a queue to a topic, or replace the filter of its subscription.
-
-        The subscription is stored in the cluster and outlives this client.
-
-        Args:
-            topic: Name of the topic. It is created if it does not exist.
-            queue: Name of the queue that receives a copy of each later message.
-            filter: The headers that a message must have, such as `{"kind": ["order", "refund"]}`.
-                With `{"$body": {"matches": {...}}}`, it applies to the fields of the body instead.
-                By default, the queue receives every message.
-
-        Raises:
-            Refused: The filter is invalid (400), or the token lacks access to a name (403).
-            OutcomeUnknown: The request may have taken effect, or may still run after later calls.
-                The same holds for a canceled call, which logs a warning.
-            QueueError: The request failed for another reason, and had no effect.
-        """
-        body = encode({"filter": encode_argument(filter, "filter")})
-        await self._call("PUT", _subscription_path(topic, queue), body)
-
-    async def unsubscribe(self, topic: str, queue: str) -> None:
-        """Remove a queue's subscription to a topic, if it has one.
-
-        Args:
-            topic: Name of the topic.
-            queue: Name of the queue. It keeps the messages that it has already received.
-
-        Raises:
-            OutcomeUnknown: The request may have taken effect, or may still run after later calls.
-                The same holds for a canceled call, which logs a warning.
-            QueueError: The request failed for another reason, and had no effect.
-        """
-        await self._call("DELETE", _subscription_path(topic, queue))
-
-    async def subscriptions(self, topic: str) -> dict[str, dict[str, Any] | None]:
-        """Return the queues that are subscribed to a topic.
-
-        Args:
-            topic: Name of the topic.
-
-        Returns:
-            The filter of each subscribed queue, or None if it has none, by the queue's name.
-
-        Raises:
-            Refused: The topic does not exist (404).
-            Unavailable: No node could be reached before the timeout.
-        """
-        description = await self._call("GET", f"/topics/{quote_name(topic, 'topic')}")
-        return {item["queue"]: item["filter"] for item in description["subscriptions"]}
-
-    async def _call(self, method: str, target: str, body: bytes = b"") -> dict[str, Any]:
-        """Send an HTTP request, and return the body of its successful response."""
+    def _connect(self) -> tuple[NodeGroup, Limits]:
         session = self._current_session()
         session.check_usable()
-        group, limits = session.connection.group, limits_for(self._timeout_s)
-        try:
-            if method == "GET":
-                response = await group.send(Request(method, target, Safety.READ), limits)
-            else:
-                request = Request(method, target, Safety.ONCE, body)
-                response = await send_once(group, request, limits)
-        except NodeError as error:
-            raise from_node_error(error) from None
-        if response.status >= 400:
-            raise Refused(response.status, response.fields())
-        return response.fields()
-
-
-def _subscription_path(topic: str, queue: str) -> str:
-    return f"/topics/{quote_name(topic, 'topic')}/subscriptions/{quote_name(queue, 'queue')}"
+        return session.connection.group, limits_for(self._timeout_s)
 
 
 def _is_duplicate(reply: Reply) -> bool | None:

@@ -5,6 +5,7 @@ import json
 import sys
 from asyncio.subprocess import PIPE
 from collections.abc import AsyncIterator
+from contextlib import nullcontext
 from pathlib import Path
 from typing import Any
 
@@ -359,18 +360,17 @@ async def test_slow_redrive_ignores_the_letters_of_other_sources(
     await fail_all(cluster, "theirs", "shared", 1, code=143)
     await fail_all(cluster, "ours", "shared", 2)
     await rows(cluster, "configure", "ours", "--max-length=1")
-    loop, bar = asyncio.get_running_loop(), progress.bar
+    loop = asyncio.get_running_loop()
 
     async def make_room() -> None:
         async with cluster.client(0) as client:
             await put(client, "/queues/ours", {"max_length": None})
 
-    def start_waiting(label: str) -> object:
+    def update_progress(moved: int, expected: int) -> None:
         asyncio.run_coroutine_threadsafe(make_room(), loop).result()
-        return bar(label)
 
-    monkeypatch.setattr(progress, "bar", start_waiting)
-    monkeypatch.setattr("message_queue.cli.queues.REDRIVE_STALL_S", DEADLINE_S)
+    monkeypatch.setattr(progress, "bar", lambda label: nullcontext(update_progress))
+    monkeypatch.setattr("message_queue.client.administration.REDRIVE_STALL_S", DEADLINE_S)
     [row] = await rows(cluster, "redrive", "ours")
     assert (row["status"], row["moved"], row["remaining"]) == ("redriven", 2, 1)
     [letter] = await rows(cluster, "peek", "shared")
@@ -436,7 +436,7 @@ async def test_redrive_fails_unless_it_has_seen_the_end(
     await fail_all(cluster, "tight", "tight.dead", 5)
     await rows(cluster, "configure", "tight", "--max-length=2")
     assert (await rows(cluster, "redrive", "tight", "--max=2"))[0]["status"] == "redriven"
-    monkeypatch.setattr("message_queue.cli.queues.REDRIVE_STALL_S", 0.1)
+    monkeypatch.setattr("message_queue.client.administration.REDRIVE_STALL_S", 0.1)
     result = await run(cluster, "redrive", "tight")
     assert result.exit_code == 1
     assert "tight.dead: 3. The redrive continues" in result.stderr

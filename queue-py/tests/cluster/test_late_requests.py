@@ -42,9 +42,18 @@ SENT_ONCE = {
     "subscribe": (NAME, "another"),
     "unsubscribe": (NAME, NAME),
 }
+# The keyword arguments of the methods that change a queue, which are sent once too.
+QUEUE_CHANGES = {
+    "create_queue": {"max_length": 7},
+    "configure": {"max_length": 7},
+    "purge": {},
+    "delete_queue": {},
+    "redrive": {},
+}
+READS = ("queues", "queue", "peek", "topics", "subscriptions")
 SETTLEMENTS = ("ack", "nack", "give_back")
 # `consume` only leases messages to its connection, and `close` returns them like `give_back`.
-WITHOUT_OWN_WRITES = {"subscriptions", "consume", "stop_consuming", "close", "inner", "reset_state"}
+WITHOUT_OWN_WRITES = {*READS, "consume", "stop_consuming", "close", "inner", "reset_state"}
 _numbers = itertools.count()
 
 
@@ -147,7 +156,14 @@ async def receive(client, http, name):
 
 
 async def test_every_public_method_is_classified(module):
-    classified = {*DEDUPLICATED, *SENT_ONCE, *SETTLEMENTS, "extend", *WITHOUT_OWN_WRITES}
+    classified = {
+        *DEDUPLICATED,
+        *SENT_ONCE,
+        *QUEUE_CHANGES,
+        *SETTLEMENTS,
+        "extend",
+        *WITHOUT_OWN_WRITES,
+    }
     assert public_methods(module.QueueClient, module.Message) <= classified
 
 
@@ -223,6 +239,28 @@ async def test_topic_change_is_sent_once_and_reports_that_it_may_still_run(
     assert await read_state(http, name) == before
     relay.release()
     assert await read_state(http, name) != before
+
+
+@pytest.mark.parametrize("method", QUEUE_CHANGES)
+async def test_queue_change_is_sent_once_and_reports_that_it_may_still_run(
+    connect, relay, http, name, method
+):
+    await put(http, f"/queues/{name}", {"max_deliveries": 1})
+    await produce(http, name, "dead")
+    await get(http, f"/consume?queue={name}&visibility_ms=0")
+    await get(http, f"/consume?queue={name}.dead&visibility_ms=0&wait_ms=20000")
+    await produce(http, name, "job")
+    before = await read_state(http, name)
+    relay.hold(is_http_write)
+    with pytest.raises(OutcomeUnknown, match="may still run"):
+        await call(connect(timeout=SHORT_TIMEOUT_S), method, [name], **QUEUE_CHANGES[method])
+    assert await read_state(http, name) == before
+    relay.release()
+
+    async def has_run():
+        return await read_state(http, name) != before
+
+    await until(has_run)
 
 
 @pytest.mark.parametrize("method", SENT_ONCE)
@@ -311,6 +349,7 @@ async def test_command_sends_one_copy_and_reports_that_it_may_still_run(
     if "{file}" in command:
         assert (await run("backup", str(file))).exit_code == 0
     monkeypatch.setitem(admin_client.request.__kwdefaults__, "timeout_s", SHORT_TIMEOUT_S)
+    monkeypatch.setattr(admin_client, "REQUEST_TIMEOUT_S", SHORT_TIMEOUT_S)
     monkeypatch.setattr(queues, "PURGE_WAIT_S", 0.0)
     before = await read_state(http, name)
     relay.hold(is_http_write)
