@@ -23,9 +23,14 @@ async def test_backup_and_restore(tmp_path):
     with SessionRunner("queue", tmp_path) as runner:
         await runner.run_examples("queue-py/README.md", "Run it")
         await runner.run("""curl -d '{"queue":"saved","body":"a"}' 127.0.0.1:8000/produce""")
+        await runner.run("""curl -d '{"queue":"refunds","body":"b"}' 127.0.0.1:8000/produce""")
         assert "Saved" in await runner.run(back_up)
-        await runner.run("curl -X DELETE 127.0.0.1:8000/queues/saved")
+        await runner.run("curl -X DELETE 127.0.0.1:8000/queues/refunds")
+        output = await runner.run_examples("docs/backups.md", "Restore single queues")
+        assert "Restored 1 message, 1 queue and 0 topics." in output
+        await runner.run("curl -X DELETE 127.0.0.1:8000/queues/refunds 127.0.0.1:8000/queues/saved")
         assert "Restored" in await runner.run(load)
+        await runner.run("curl -X DELETE 127.0.0.1:8000/queues/refunds")
         await runner.poll("curl 127.0.0.1:8000/queues/saved/peek", '"body":"a"')
         await runner.run_examples("docs/backups.md", "Compress or encrypt a backup")
         await runner.run("curl -X DELETE 127.0.0.1:8000/queues/saved")

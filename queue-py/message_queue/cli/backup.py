@@ -24,7 +24,8 @@ from message_queue.cli.backup_streams import (
     open_destination,
     open_source,
 )
-from message_queue.cli.program import connection_options, main
+from message_queue.cli.program import CommandClient, administer, connection_options, main
+from message_queue.client import IncompleteList
 from message_queue.vendor.nodekit.cli import commands, progress, terminal
 from message_queue.vendor.nodekit.client import admin_client
 from message_queue.vendor.nodekit.client.credentials import Token
@@ -51,13 +52,6 @@ class _Cluster:
     def __init__(self, urls: tuple[str, ...], token: Token | None) -> None:
         self._urls = urls
         self._token = token
-
-    async def message_counts(self) -> dict[str, int]:
-        """Return the number of messages in each queue."""
-        rows = await admin_client.list_all(
-            self._urls, "queues", self._token, commands.tls_context()
-        )
-        return {row["queue"]: row["ready"] + row["in_flight"] + row["delayed"] for row in rows}
 
     async def request(self, method: str, path: str, **options: Any) -> Any:
         """Send a request. Retry it for up to `OUTAGE_TIMEOUT_S`, unless it may still run."""
@@ -105,11 +99,8 @@ def backup(url: tuple[str, ...], token: Token | None, force: bool, file: str) ->
     if not is_pipe(file) and Path(file).exists() and not (force and Path(file).is_file()):
         commands.fail(f"{file} exists: choose another name, or replace a file with --force", 1)
 
-    async def save(writer: BackupWriter) -> None:
+    async def save(writer: BackupWriter, total: int) -> None:
         cluster = _Cluster(url, token)
-        total = 0
-        with suppress(admin_client.IncompleteListError):  # Only the progress bar needs the total.
-            total = sum((await cluster.message_counts()).values())
         query: dict[str, str] = {}
         with progress.bar("Saving") as update, SpooledTemporaryFile(MAX_HELD_BYTES) as spool:
             merger = PageMerger(spool)
@@ -129,15 +120,29 @@ def backup(url: tuple[str, ...], token: Token | None, force: bool, file: str) ->
     try:
         with open_destination(file) as output:
             writer = BackupWriter(output)
-            commands.run_or_exit(save(writer))
+            commands.run_or_exit(save(writer, administer(url, token, _estimate_messages)))
             writer.finish()
     except OSError as error:
         commands.fail(f"cannot write {name}: {error.strerror or error}", 1)
     terminal.echo(f"Saved {_describe(writer.contents)} to {name}.", error=is_standard_output(file))
 
 
+async def _estimate_messages(client: CommandClient) -> int:
+    """Return the total for a backup's progress bar, or 0 if some queues have no owner."""
+    with suppress(IncompleteList):
+        return sum(info.messages for info in await client.queues())
+    return 0
+
+
 @main.command(short_help="Load a backup into a running cluster.")
 @connection_options
+@click.option(
+    "--queue",
+    "queues",
+    multiple=True,
+    metavar="NAME",
+    help="Restore only this queue, without its dead-letter queue or any topic. Can be repeated.",
+)
 @click.option("--merge", is_flag=True, help="Also add to queues that already hold messages.")
 @click.option(
     "--resume",
@@ -148,7 +153,12 @@ def backup(url: tuple[str, ...], token: Token | None, force: bool, file: str) ->
 )
 @click.argument("file", type=click.Path(exists=True, dir_okay=False, allow_dash=True))
 def restore(
-    url: tuple[str, ...], token: Token | None, merge: bool, run: int | None, file: str
+    url: tuple[str, ...],
+    token: Token | None,
+    queues: tuple[str, ...],
+    merge: bool,
+    run: int | None,
+    file: str,
 ) -> None:
     """Load the backup in FILE into a running cluster of any size.
 
@@ -156,6 +166,11 @@ def restore(
     same names, except that an existing queue keeps a longer retention, with a warning. The messages
     get new IDs. A queue accepts them even beyond its max_length, and the cluster can have any
     replication factor.
+
+    With --queue, only the settings and messages of the named queues are restored, including the
+    messages that topics still kept for them. Only those queues must be empty. A dead-letter queue
+    is a queue of its own, so name it too if you want its dead letters. The setting dead_letter is
+    restored without a check for a cycle with the queues that are left out.
 
     If a request gets no definite response, as in a failover, the command exits with 69. Continue
     with --resume. That request may still run later, and then sets its settings and subscriptions
@@ -170,7 +185,8 @@ def restore(
     for retention_ms starts again.
 
     If FILE is -, the backup is read from standard input into a private temporary file in TMPDIR, so
-    that it can be checked first. The number for --resume is valid only for the same backup.
+    that it can be checked first. The number for --resume is valid only for the same backup and
+    the same --queue options.
 
     Windows PowerShell 5 changes the encoding of piped text, so use files or cmd there, for `backup`
     too.
@@ -181,21 +197,21 @@ def restore(
 
     name = "standard input" if file == STANDARD_STREAM else file
 
-    async def load(source: BinaryIO, contents: Contents) -> int:
-        if run is not None and run != _run_number(run >> _CHECK_BITS, contents):
-            commands.fail(
-                f"--resume {run} does not belong to {name}: check the number and the file", 1
-            )
-        run_number = run or _run_number(1 + secrets.randbits(_RANDOM_BITS), contents)
-        cluster = _Cluster(url, token)
-        counts = await cluster.message_counts()
-        occupied = sorted(queue for queue in contents.queues if counts.get(queue))
+    def check_cluster(contents: Contents) -> None:
+        existing = administer(url, token, lambda client: client.queues())
+        occupied = [
+            info.name for info in existing if info.messages and info.name in contents.queues
+        ]
         if occupied and not (merge or run):
             commands.fail(
                 f"the queue {occupied[0]} already holds messages, which a restore may duplicate: "
-                "purge it, or use --merge",
+                "purge it, use --merge, or select other queues with --queue",
                 1,
             )
+
+    async def load(source: BinaryIO, contents: Contents) -> int:
+        run_number = run or _run_number(1 + secrets.randbits(_RANDOM_BITS), contents)
+        cluster = _Cluster(url, token)
         terminal.echo(
             f"If this restore is interrupted, repeat it with --resume {run_number}.", error=True
         )
@@ -214,7 +230,14 @@ def restore(
 
     try:
         with open_source(file) as source:
-            contents = _check(source)
+            contents = _check(source, frozenset(queues))
+            if run is not None and run != _run_number(run >> _CHECK_BITS, contents):
+                commands.fail(
+                    f"--resume {run} does not belong to {name}: check the number and the file, and "
+                    "give the same --queue options as before",
+                    1,
+                )
+            check_cluster(contents)
             expired = commands.run_or_exit(load(source, contents))
     except InvalidBackupError as error:
         commands.fail(f"cannot restore {name}: {error}", 1)
@@ -228,25 +251,35 @@ def restore(
 def _run_number(random_part: int, contents: Contents) -> int:
     """Return the number of a restore, which ends in a checksum of its random part and the backup.
 
-    Resuming with a mistyped number would store messages twice. Resuming with another backup would
-    skip messages.
+    Resuming with a mistyped number would store messages twice. A node recognizes a message by its
+    position among the records that are sent, so resuming with another backup or another selection
+    of queues would skip or repeat messages.
     """
-    digest = hashlib.sha256(f"{random_part}/{contents.sha256}".encode()).digest()
+    # No name of a queue contains NUL.
+    subject = "\0".join([contents.sha256, *sorted(contents.selection)])
+    digest = hashlib.sha256(f"{random_part}/{subject}".encode()).digest()
     return random_part << _CHECK_BITS | int.from_bytes(digest) % (1 << _CHECK_BITS)
 
 
-def _check(source: BinaryIO) -> Contents:
-    from message_queue.cli.backup_file import Contents, read_records
+def _check(source: BinaryIO, selection: frozenset[str]) -> Contents:
+    """Read a whole backup, and summarize its selected records. Raise `InvalidBackupError`."""
+    from message_queue.cli.backup_file import Contents, InvalidBackupError, read_records
 
-    contents, size = Contents(), source.seek(0, os.SEEK_END)
+    contents, size = Contents(selection=selection), source.seek(0, os.SEEK_END)
     records = read_records(source, contents)
     for record, _ in progress.track("Checking", records, size, lambda r: r[1]):
-        contents.add(record)
+        if contents.selects(record):
+            contents.add(record)
+    if unknown := sorted(selection - contents.queues):
+        raise InvalidBackupError(
+            f"it has no queue {' or '.join(map(repr, unknown))}. Check the name. A backup omits "
+            "an empty queue without settings"
+        )
     return contents
 
 
 def _batches(source: BinaryIO, contents: Contents) -> Iterator[list[BackupRecord]]:
-    """Split a backup into requests. Messages that were pending in a topic come last."""
+    """Split the selected records into requests. Messages that were pending in a topic come last."""
     from message_queue.cli.backup_file import read_records
     from message_queue.core.backup_records import MessageRecord
     from message_queue.core.operations import MAX_BATCH
@@ -256,7 +289,8 @@ def _batches(source: BinaryIO, contents: Contents) -> Iterator[list[BackupRecord
     for wants_pending in (False, True) if contents.has_pending else (False,):
         for record, size in read_records(source, contents):
             is_message = isinstance(record, MessageRecord)
-            if wants_pending != (isinstance(record, MessageRecord) and record.pending):
+            is_pending = isinstance(record, MessageRecord) and record.pending
+            if is_pending != wants_pending or not contents.selects(record):
                 continue
             is_full = len(batch) == MAX_BATCH or declarations == MAX_DECLARATIONS
             if batch and (is_full or batch_bytes + size > MAX_REQUEST_BYTES):

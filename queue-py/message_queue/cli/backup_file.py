@@ -28,7 +28,7 @@ MAX_REASONS_BYTES: Final = 16 << 20
 
 
 class InvalidBackupError(Exception):
-    """A file is not a complete backup that this release can read."""
+    """A file is not a complete backup that this release can read, or lacks a selected queue."""
 
 
 class _Header(msgspec.Struct, frozen=True, tag="message-queue backup"):
@@ -55,14 +55,22 @@ _line_decoder: Final[msgspec.json.Decoder[BackupRecord | _Trailer]] = msgspec.js
 
 @dataclass
 class Contents:
-    """A summary of the records in a backup."""
+    """A summary of the records in a backup, or of those that a restore has selected."""
 
+    selection: frozenset[str] = frozenset()
+    """The only queues to restore. If it is empty, all queues and topics are selected."""
     queues: set[str] = field(default_factory=set)
     topics: set[str] = field(default_factory=set)
     messages: int = 0
     has_pending: bool = False
     sha256: str = ""
     nack_reasons: dict[int, str] = field(default_factory=dict)
+
+    def selects(self, record: BackupRecord) -> bool:
+        """Return whether a record belongs to the selection."""
+        return not self.selection or (
+            not isinstance(record, TopicRecord) and record.queue in self.selection
+        )
 
     def add(self, record: BackupRecord) -> None:
         """Count a record."""

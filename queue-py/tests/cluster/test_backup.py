@@ -222,6 +222,74 @@ async def test_restore_rejects_invalid_input_and_opens_the_first_format(tmp_path
         await check_filled(client)
 
 
+async def list_bodies(client: HttpClient) -> dict[str, list[object]]:
+    """Return the bodies of the ready messages in each queue."""
+    names = [row["queue"] for row in (await call(client, "GET", "/queues")).json["queues"]]
+    pages = {name: await call(client, "GET", f"/queues/{name}/peek?max=1000") for name in names}
+    return {name: [each["body"] for each in page.json["messages"]] for name, page in pages.items()}
+
+
+async def test_restore_of_one_queue_leaves_the_others_alone(tmp_path: Path) -> None:
+    file = tmp_path / "queues.backup"
+    async with queue_cluster(tmp_path, size=1) as cluster, cluster.client(0) as client:
+        for queue in ("refunds", "emails", "letters"):
+            await call(client, "PUT", f"/queues/{queue}", {"max_length": 5})
+            await produce(client, queue, queue)
+        assert (await run_command(cluster, "backup", file))[0] == 0
+        await ack(client, *await consume(client, "emails"))
+        await call(client, "PUT", "/queues/emails", {"max_length": 9})
+        await call(client, "DELETE", "/queues/refunds")
+        damaged = tmp_path / "damaged"
+        damaged.write_bytes(file.read_bytes().replace(b"letters", b"LETTERS"))
+        for arguments, reason in (
+            ([damaged], "checksum"),
+            ([file, "--queue=refund"], "no queue 'refund'"),
+            ([file, "--queue=letters"], "letters already holds"),
+        ):
+            code, output = await run_command(cluster, "restore", "--queue=refunds", *arguments)
+            assert (code, reason in output) == (1, True), output
+        assert await list_bodies(client) == {"emails": [], "letters": ["letters"]}
+
+        code, output = await run_command(cluster, "restore", "--queue=refunds", file)
+        assert (code, "Restored 1 message, 1 queue and 0 topics." in output) == (0, True), output
+        resume = f"--resume={re.findall(r'--resume (\d+)', output)[0]}"
+        for queues, expected_code in (
+            (["refunds", "refunds"], 0),
+            (["refunds", "emails"], 1),
+            ([], 1),
+        ):
+            options = [f"--queue={queue}" for queue in queues]
+            code, output = await run_command(cluster, "restore", file, resume, *options)
+            assert code == expected_code, output
+        assert (await run_command(cluster, "restore", "--merge", "--queue=letters", file))[0] == 0
+        rows = (await call(client, "GET", "/queues")).json["queues"]
+        assert [(row["queue"], row["ready"], row["settings"]["max_length"]) for row in rows] == [
+            ("emails", 0, 9),
+            ("letters", 2, 5),
+            ("refunds", 1, 5),
+        ]
+
+
+async def test_selected_queues_get_their_pending_copies_and_reasons(tmp_path: Path) -> None:
+    first_format = FIXTURES / "backup_version_1.jsonl"
+    async with queue_cluster(tmp_path, size=1) as cluster, cluster.client(0) as client:
+        assert (await run_command(cluster, "restore", first_format, "--queue=news"))[0] == 1
+        code, output = await run_command(
+            cluster, "restore", first_format, "--queue=small", "--queue=jobs"
+        )
+        assert (code, "Restored 5 messages, 2 queues and 0 topics." in output) == (0, True), output
+        assert await list_bodies(client) == {
+            "jobs": ["urgent", 1, 2],
+            "small": ["first", "pending"],
+        }
+        # A reason is stored under its message's index among all messages of the file.
+        reasons = FIXTURES / "backup_nack_reasons.jsonl"
+        assert (await run_command(cluster, "restore", reasons, "--queue=s.dead"))[0] == 0
+        letters = await consume(client, "s.dead")
+        assert [letter.get("nack_reason") for letter in letters] == ["why", None, "é\n"]
+        assert (await call(client, "GET", "/topics")).json["topics"] == []
+
+
 async def pipe_command(cluster: Cluster, data: bytes, *arguments: str) -> tuple[int | None, bytes]:
     """Run `message-queue` with `data` as its input, and return its exit code and stdout."""
     process = await asyncio.create_subprocess_exec(
