@@ -10,6 +10,7 @@ last line. The reasons are therefore stored there, with a hash of their own.
 
 import codecs
 import hashlib
+import re
 from collections.abc import Iterator
 from dataclasses import dataclass, field
 from datetime import UTC, datetime
@@ -20,11 +21,14 @@ import msgspec
 from msgspec.structs import replace
 
 from message_queue.core.backup_records import BackupRecord, MessageRecord, TopicRecord
+from message_queue.vendor.nodekit.formats.json_codec import encode
 
 VERSION: Final = 1
 MAX_LINE_BYTES: Final = 48 << 20
 MAX_REASONS_BYTES: Final = 16 << 20
 """The room for nack reasons in the last line. Any further reasons stay in their records."""
+_COMPARISON = re.compile(rb'"numeric":\["[<=>]=?",[^]]*]')
+_QUOTED_NUMBER = re.compile(rb'"(-?(?:0|[1-9]\d*)(?:\.\d+)?(?:E[+-]\d+)?)"')
 
 
 class InvalidBackupError(Exception):
@@ -99,7 +103,7 @@ class BackupWriter:
         """Append a record, unless it repeats the last one for the same queue or topic."""
         if isinstance(record, MessageRecord) and self._reasons_bytes < MAX_REASONS_BYTES:
             record = self._extract_reason(record)
-        line = msgspec.json.encode(record)
+        line = encode(record)  # A fraction in a filter is a `Decimal`, which must stay a number.
         if not isinstance(record, MessageRecord):
             key = type(record), record.topic if isinstance(record, TopicRecord) else record.queue
             if self._declarations.get(key) == line:
@@ -143,7 +147,7 @@ def read_records(file: BinaryIO, contents: Contents) -> Iterator[tuple[BackupRec
         if line.isspace():
             continue
         try:
-            record = _line_decoder.decode(line)
+            record = _decode_line(line)
         except (msgspec.MsgspecError, UnicodeDecodeError, RecursionError) as error:
             raise InvalidBackupError(f"line {number} is damaged: {error}") from None
         if isinstance(record, _Trailer):
@@ -161,6 +165,19 @@ def read_records(file: BinaryIO, contents: Contents) -> Iterator[tuple[BackupRec
                 record = replace(record, origin=f"{record.origin.removesuffix('}')},{member}}}")
         yield record, len(line)
     raise InvalidBackupError("the last line is missing, so the backup is incomplete")
+
+
+def _decode_line(line: bytes) -> BackupRecord | _Trailer:
+    """Decode a line, and repair the filters of a topic from release 0.8.0 or earlier.
+
+    Those releases wrote each fraction in a filter as a string. In a `numeric` condition, a string
+    is invalid and would fail the restore. Anywhere else, it may be what the user meant.
+    """
+    record = _line_decoder.decode(line)
+    if isinstance(record, TopicRecord):
+        repaired = _COMPARISON.sub(lambda match: _QUOTED_NUMBER.sub(rb"\1", match[0]), line)
+        return _line_decoder.decode(repaired)
+    return record
 
 
 def _check_header(line: bytes) -> None:

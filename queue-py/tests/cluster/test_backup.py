@@ -290,6 +290,21 @@ async def test_selected_queues_get_their_pending_copies_and_reasons(tmp_path: Pa
         assert (await call(client, "GET", "/topics")).json["topics"] == []
 
 
+async def test_fractions_in_a_filter_stay_numbers(tmp_path: Path) -> None:
+    """The fixture has the same filter from release 0.8.0, which wrote its fractions as strings."""
+    file = tmp_path / "queues.backup"
+    comparisons = {"n": [{"numeric": [">", 1e-7, "<=", 19.9]}], "numeric": ["1.5"]}
+    async with queue_cluster(tmp_path, size=1) as cluster, cluster.client(0) as client:
+        body = {"filter": comparisons | {"price": [1.5]}}
+        await call(client, "PUT", "/topics/events/subscriptions/jobs", body)
+        assert (await run_command(cluster, "backup", file))[0] == 0
+        for path, price in ((FIXTURES / "backup_quoted_fractions.jsonl", "1.5"), (file, 1.5)):
+            code, output = await run_command(cluster, "restore", path)
+            assert code == 0, output
+            [subscription] = (await call(client, "GET", "/topics/events")).json["subscriptions"]
+            assert subscription["filter"] == comparisons | {"price": [price]}
+
+
 async def pipe_command(cluster: Cluster, data: bytes, *arguments: str) -> tuple[int | None, bytes]:
     """Run `message-queue` with `data` as its input, and return its exit code and stdout."""
     process = await asyncio.create_subprocess_exec(
