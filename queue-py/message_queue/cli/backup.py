@@ -24,8 +24,9 @@ from message_queue.cli.backup_streams import (
     open_destination,
     open_source,
 )
-from message_queue.cli.program import CommandClient, administer, connection_options, main
+from message_queue.cli.program import administer, connection_options, main
 from message_queue.client import IncompleteList
+from message_queue.client.administration import Administrator
 from message_queue.vendor.nodekit.cli import commands, progress, terminal
 from message_queue.vendor.nodekit.client import admin_client
 from message_queue.vendor.nodekit.client.credentials import Token
@@ -127,7 +128,7 @@ def backup(url: tuple[str, ...], token: Token | None, force: bool, file: str) ->
     terminal.echo(f"Saved {_describe(writer.contents)} to {name}.", error=is_standard_output(file))
 
 
-async def _estimate_messages(client: CommandClient) -> int:
+async def _estimate_messages(client: Administrator) -> int:
     """Return the total for a backup's progress bar, or 0 if some queues have no owner."""
     with suppress(IncompleteList):
         return sum(info.messages for info in await client.queues())

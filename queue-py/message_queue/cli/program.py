@@ -5,7 +5,6 @@ from collections.abc import Awaitable, Callable, Iterator, Mapping, Sequence
 from contextlib import contextmanager, suppress
 from math import isfinite
 from typing import Any, get_args
-from urllib.parse import quote
 
 import click
 import msgspec
@@ -22,7 +21,7 @@ from message_queue.client import (
     Untrusted,
     WrongService,
 )
-from message_queue.client.administration import Administration
+from message_queue.client.administration import Administrator
 from message_queue.vendor.nodekit.cli import (
     commands,
     dev_cluster,
@@ -32,8 +31,6 @@ from message_queue.vendor.nodekit.cli import (
 )
 from message_queue.vendor.nodekit.client import admin_client
 from message_queue.vendor.nodekit.client.credentials import Token
-from message_queue.vendor.nodekit.client.failover import Limits
-from message_queue.vendor.nodekit.client.group import NodeGroup
 from message_queue.vendor.nodekit.config.settings import Right
 from message_queue.vendor.nodekit.deployment import init_command
 from message_queue.vendor.nodekit.lifecycle.safe_to_stop import Quorum
@@ -113,29 +110,10 @@ def exit_on_client_error(context: str = "") -> Iterator[None]:
         commands.fail(f"{context}{error}", 2)
 
 
-class CommandClient(Administration):
-    """The client's administration methods, with the time limits of a command.
-
-    Attributes:
-        on_progress: Receives the moved and the expected number of messages during a redrive.
-    """
-
-    def __init__(self, group: NodeGroup, limits: Limits) -> None:
-        self.on_progress: Callable[[int, int], None] = lambda moved, expected: None
-        self._group = group
-        self._limits = limits
-
-    def _connect(self) -> tuple[NodeGroup, Limits]:
-        return self._group, self._limits
-
-    def _report_progress(self, moved: int, expected: int) -> None:
-        self.on_progress(moved, expected)
-
-
 def administer[T](
     url: tuple[str, ...],
     token: Token | None,
-    action: Callable[[CommandClient], Awaitable[T]],
+    action: Callable[[Administrator], Awaitable[T]],
     wait_s: float = 0.0,
 ) -> T:
     """Return the result of `action`, or print the client's error and exit.
@@ -146,7 +124,7 @@ def administer[T](
     async def run() -> T:
         limits = admin_client.command_limits(admin_client.REQUEST_TIMEOUT_S, wait_s)
         async with admin_client.connect(url, token, commands.tls_context()) as group:
-            return await action(CommandClient(group, limits))
+            return await action(Administrator(group, limits))
 
     with exit_on_client_error():
         return commands.run_or_exit(run())
@@ -173,18 +151,8 @@ async def print_list(
         commands.fail(str(error), commands.EXIT_UNAVAILABLE)
 
 
-async def find_queue(client: CommandClient, queue: str) -> QueueInfo | None:
+async def find_visible_queue(client: Administrator, queue: str) -> QueueInfo | None:
     """Return a queue's statistics, or None if it does not exist or the token does not cover it."""
     with suppress(Refused):
         return await client.queue(queue)
     return None
-
-
-def path_of(*segments: str) -> str:
-    """Join names into the path of a URL, or report a usage error if one is not a valid name."""
-    if not all(segments):
-        raise click.UsageError("a name must not be empty")
-    try:
-        return "".join(f"/{quote(segment, safe='')}" for segment in segments)
-    except UnicodeEncodeError:
-        raise click.UsageError("a name must be valid Unicode text") from None

@@ -10,19 +10,18 @@ import msgspec
 from msgspec import UNSET, UnsetType
 
 from message_queue.cli.program import (
-    CommandClient,
     Seconds,
     administer,
     confirm,
     connection_options,
-    find_queue,
+    find_visible_queue,
     main,
     print_list,
     to_json_line,
     yes_option,
 )
 from message_queue.client import IncompleteRedrive, QueueInfo, QueueSettings, Redriven, Unavailable
-from message_queue.client.administration import MessageState, check_message_id
+from message_queue.client.administration import Administrator, MessageState, check_message_id
 from message_queue.vendor.nodekit.cli import commands, progress, terminal
 from message_queue.vendor.nodekit.cli.commands import combine_options
 from message_queue.vendor.nodekit.client.credentials import Token
@@ -325,7 +324,7 @@ def redrive(
     if message_id is not UNSET and limit is not None:
         raise click.UsageError("--id moves one message, so it cannot be combined with --max.")
 
-    async def run(client: CommandClient) -> None:
+    async def run(client: Administrator) -> None:
         try:
             with progress.bar("Redriving") as client.on_progress:
                 result = await client.redrive(queue, id=message_id, max=limit)
@@ -336,8 +335,8 @@ def redrive(
         if not (
             result.moved
             or result.remaining
-            or await find_queue(client, result.dead_letter)
-            or await find_queue(client, queue)
+            or await find_visible_queue(client, result.dead_letter)
+            or await find_visible_queue(client, queue)
         ):
             # This must not be an error. A restart or a change of owner forgets a drained queue
             # without settings, which then looks like a mistyped name. Scheduled redrives of such

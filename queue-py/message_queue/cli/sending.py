@@ -15,7 +15,7 @@ from message_queue.cli.program import (
     administer,
     connection_options,
     exit_on_client_error,
-    find_queue,
+    find_visible_queue,
     main,
 )
 from message_queue.client.errors import Refused
@@ -196,7 +196,7 @@ def _batch_limit(url: tuple[str, ...], token: Token | None, queue: str) -> int:
     A queue stores a batch only if all of it fits, so a queue with a `max_length` gets small ones.
     """
     # Without statistics, the produce creates the queue or reports the error.
-    info = administer(url, token, lambda client: find_queue(client, queue))
+    info = administer(url, token, lambda client: find_visible_queue(client, queue))
     max_length = info.settings.max_length if info else None
     return min(MAX_BATCH_MESSAGES, max_length // 10 + 1) if max_length else MAX_BATCH_MESSAGES
 

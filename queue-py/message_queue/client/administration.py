@@ -45,7 +45,10 @@ class IncompleteRedrive(QueueError):
 
     Attributes:
         result: The last known state of the redrive.
+        definite: Always false, because messages may have moved.
     """
+
+    definite = False
 
     def __init__(self, reason: str, result: Redriven) -> None:
         super().__init__(
@@ -58,8 +61,8 @@ class IncompleteRedrive(QueueError):
 class Administration(ABC):
     """The methods that administer queues and topics.
 
-    `QueueClient` runs them on its own connections and with its timeout. The commands have another
-    subclass, which opens no stream and fails immediately if no node is reachable.
+    `QueueClient` runs them on its own connections and with its timeout. The commands use an
+    `Administrator`, which opens no stream and lets them fail immediately if no node is reachable.
     """
 
     @abstractmethod
@@ -299,7 +302,7 @@ class Administration(ABC):
             self._report_progress(result.moved, expected)
             await asyncio.sleep(REDRIVE_POLL_INTERVAL_S)
             try:
-                info = await self._find_queue(result.dead_letter)
+                info = await find_queue(self, result.dead_letter)
             except QueueError as error:  # Its own type would claim that the call had no effect.
                 reason = f"The redrive has started, but its progress cannot be read: {error}"
                 raise IncompleteRedrive(reason, result) from error
@@ -317,15 +320,6 @@ class Administration(ABC):
                 progress["messages"], remaining, result.dead_letter, progress["status"]
             )
         return result
-
-    async def _find_queue(self, name: str) -> QueueInfo | None:
-        """Do the same as `queue`, but return None if the queue does not exist."""
-        try:
-            return await self.queue(name)
-        except Refused as error:
-            if error.status != 404:
-                raise
-            return None
 
     # --- Topics -----------------------------------------------------------------------------------
 
@@ -449,6 +443,35 @@ class Administration(ABC):
         if response.status >= 400:
             raise Refused(response.status, response.fields())
         return response
+
+
+class Administrator(Administration):
+    """The administration methods for a caller that supplies its own nodes and time limits.
+
+    Attributes:
+        on_progress: Receives the moved and the expected number of messages during a redrive.
+    """
+
+    def __init__(self, group: NodeGroup, limits: Limits) -> None:
+        self.on_progress: Callable[[int, int], None] = lambda moved, expected: None
+        self._group = group
+        self._limits = limits
+
+    def _connect(self) -> tuple[NodeGroup, Limits]:
+        return self._group, self._limits
+
+    def _report_progress(self, moved: int, expected: int) -> None:
+        self.on_progress(moved, expected)
+
+
+async def find_queue(client: Administration, name: str) -> QueueInfo | None:
+    """Return a queue's statistics, or None if it does not exist."""
+    try:
+        return await client.queue(name)
+    except Refused as error:
+        if error.status != 404:
+            raise
+        return None
 
 
 def check_message_id(text: str) -> str:

@@ -5,6 +5,7 @@ from typing import Any, Literal, Self
 
 import msgspec
 
+from message_queue.client.bodies import decode_untyped
 from message_queue.vendor.nodekit.formats.json_codec import decode, decode_raw_fields
 
 
@@ -146,12 +147,12 @@ class PeekedMessage:
 
     @property
     def body(self) -> Any:
-        """The decoded JSON body.
+        """The decoded JSON body. If a number is too large for a float, `Decimal` is used instead.
 
         Raises:
             ValueError: A number is too large for Python. The body is still available as `text`.
         """
-        return decode(self.text)
+        return decode_untyped(msgspec.Raw(self.text))
 
 
 class Peeked(list[PeekedMessage]):

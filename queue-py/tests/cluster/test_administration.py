@@ -142,12 +142,13 @@ async def test_invalid_setting_changes_nothing(client, name, settings, error):
 
 
 async def test_peek_keeps_a_body_that_python_cannot_decode(cluster, client, name):
+    text = f"[1e{'9' * 30},\n 19.90]"
     async with cluster.client(0) as http:
-        await produce(http, name, msgspec.Raw("[1e999,\n 19.90]"))
+        await produce(http, name, msgspec.Raw(text))
         await produce(http, name, 2)
     large, small = pickle.loads(pickle.dumps(await client.peek(name)))  # noqa: S301
-    assert (large.text, small.body) == ("[1e999,\n 19.90]", 2)
-    with pytest.raises(ValueError, match="out of range"):
+    assert (large.text, small.body) == (text, 2)
+    with pytest.raises(ValueError, match="too large"):
         _ = large.body
 
 
