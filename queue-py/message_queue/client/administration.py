@@ -266,7 +266,7 @@ class Administration(ABC):
             IncompleteRedrive: Nothing has moved for 5 seconds, the progress cannot be read, or the
                 redrive has ended because it had to skip 10,000 other messages.
             Refused: No dead letter has this ID (404), a consumer holds it (409), or another redrive
-                is under way (409).
+                is in progress (409).
             OutcomeUnknown: The redrive may have started, or may still start after later calls.
             QueueError: The request failed for another reason, and had no effect.
             TypeError: `id` is not a string, or is combined with `max`.
