@@ -51,6 +51,13 @@ async def test_topics_and_queue_management(tmp_path):
             await until(lambda: printed)
         assert printed == [3]
 
+        printed = []
+        program = python_program("queue-py/docs/python.md", "Administer queues") + "print('done')"
+        async with runner.background_program(program, print=lambda *row: printed.append(row)):
+            await until(lambda: ("done",) in printed)
+        assert ("emails", 1, 0) in printed
+        assert printed[-2] == (1,)
+
         assert "hello" in await runner.run_examples(
             "queue-py/docs/http.md", "Configure, purge or delete a queue"
         )

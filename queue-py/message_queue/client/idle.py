@@ -4,14 +4,11 @@ The client waits silently while it connects or fails over, and while there is no
 without deliveries therefore does not prove that the queue is empty, so the client asks the cluster.
 """
 
-from typing import Any, Final
+from typing import Final
 
-from message_queue.client.errors import Refused, from_node_error
-from message_queue.client.requests import quote_name
+from message_queue.client.administration import Administrator, find_queue
 from message_queue.client.session import Session
-from message_queue.vendor.nodekit.client.errors import NodeError
 from message_queue.vendor.nodekit.client.failover import limits_for
-from message_queue.vendor.nodekit.client.messages import Request, Safety
 
 MIN_IDLE_S: Final = 0.1
 FAILOVER_S: Final = 3.0
@@ -33,9 +30,8 @@ class IdleCheck:
         self.idle_s = idle_s
         self.returned_ids: set[str] = set()
         self.delayed_count = 0
-        self._session = session
-        self._path = f"/queues/{quote_name(queue, 'queue')}"
-        self._timeout_s = timeout_s
+        self._queue = queue
+        self._admin = Administrator(session.connection.group, limits_for(timeout_s))
 
     async def has_ready_messages(self) -> bool:
         """Return whether the queue has ready messages, and update `delayed_count`.
@@ -45,24 +41,12 @@ class IdleCheck:
         """
         # In the other order, both requests would miss a retry that is due between them.
         self.delayed_count = await self._count_delayed()
-        return bool((await self._get(self._path)).get("ready"))
+        info = await find_queue(self._admin, self._queue)
+        return bool(info and info.ready)
 
     async def _count_delayed(self) -> int:
         if not self.returned_ids:
             return 0
-        page = await self._get(f"{self._path}/peek?state=delayed&max={MAX_PEEKED}")
-        listed_ids = self.returned_ids.intersection(item["id"] for item in page.get("messages", ()))
-        return min(len(self.returned_ids), len(listed_ids) + int(page.get("omitted", 0)))
-
-    async def _get(self, target: str) -> dict[str, Any]:
-        """Return the body of a response, which is empty if the queue does not exist."""
-        request, limits = Request("GET", target, Safety.READ), limits_for(self._timeout_s)
-        try:
-            response = await self._session.connection.group.send(request, limits)
-        except NodeError as error:
-            raise from_node_error(error) from None
-        if response.status == 404:
-            return {}
-        if response.status >= 400:
-            raise Refused(response.status, response.fields())
-        return response.fields()
+        page = await self._admin.peek(self._queue, state="delayed", max=MAX_PEEKED)
+        listed_ids = self.returned_ids.intersection(message.id for message in page)
+        return min(len(self.returned_ids), len(listed_ids) + page.omitted)
