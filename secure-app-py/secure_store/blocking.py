@@ -32,6 +32,7 @@ from secure_store.client import (
     Written,
     WrongService,
 )
+from secure_store.client.concurrent_reads import run_in_threads
 from secure_store.client.trust import Trust
 from secure_store.vendor.nodekit.client.runtime.blocking import (
     Wrapped,
@@ -69,6 +70,8 @@ __all__ = [
 
 class _SocketClient(client.SecureClient):
     """The asyncio client's logic on plain sockets. Its coroutines never suspend."""
+
+    _run_workers = staticmethod(run_in_threads)
 
     def _create_transport(self) -> Transport:
         return SocketTransport()
@@ -160,6 +163,7 @@ class SecureClient(Wrapped[client.SecureClient]):
 
     get = wrap_inline(client.SecureClient.get)
     get_json = wrap_inline(client.SecureClient.get_json)
+    get_prefix = wrap_inline(client.SecureClient.get_prefix)
     set = wrap_inline(client.SecureClient.set)
     delete = wrap_inline(client.SecureClient.delete)
     undelete = wrap_inline(client.SecureClient.undelete)

@@ -14,6 +14,7 @@ from collections.abc import (
     Mapping,
     Sequence,
 )
+from functools import partial
 from types import TracebackType
 from typing import Any, Self, get_args
 from urllib.parse import quote
@@ -22,6 +23,7 @@ import msgspec
 
 from secure_store.client._watch import Watch
 from secure_store.client.binary import decode_binary, encode_binary
+from secure_store.client.concurrent_reads import read_entries, run_in_tasks
 from secure_store.client.credentials import CredentialMethods, to_new_token
 from secure_store.client.models import Adopted, Change, Entry, NewToken, Written
 from secure_store.client.response import NodeResponse
@@ -62,6 +64,8 @@ class SecureClient(CredentialMethods, AsyncOnly):
 
     Every request may raise `Unauthenticated`, `Forbidden`, `Unavailable` or `Untrusted`.
     """
+
+    _run_workers = staticmethod(run_in_tasks)
 
     def __init__(
         self,
@@ -205,6 +209,40 @@ class SecureClient(CredentialMethods, AsyncOnly):
         """
         response = await self._read("/get", {"key": key, "version": version}, reads_keys=True)
         return Entry(response.raw_field("value"), response.version or 0, response.stale)
+
+    async def get_prefix(
+        self, prefix: str, *, exact: bool = False, raw: bool = False, missing_ok: bool = True
+    ) -> dict[str, Entry]:
+        """Read all keys that start with a prefix.
+
+        The client lists the keys, and then reads up to 64 of them at a time. The blocking client
+        uses threads for that. Each request has its own timeout, and counts toward a token's `uses`.
+
+        The result is not a snapshot, so it may contain only part of a transaction that commits
+        during the call. A `watch` that was created before the call reports that transaction.
+
+        If several reads fail, the call raises the error of the first key in sorted order.
+
+        Args:
+            prefix: The start of the keys. `"app"` also matches `app2/password`, so end the name of
+                a folder with a slash.
+            exact: Decode fractional numbers as `Decimal` instead of `float`.
+            raw: Return each value as JSON text, as `get_json` does. `exact` then has no effect.
+            missing_ok: Leave out a key that is deleted or expires between the listing and its read.
+
+        Returns:
+            The entries by their whole keys, in sorted order. Keys that the token may not list are
+            left out.
+
+        Raises:
+            Forbidden: The token may list a key, but may not read it. The message names the key.
+            NotFound: A listed key no longer has a value, and `missing_ok` is false.
+        """
+        if not isinstance(prefix, str):  # With None, `list` would return the whole store.
+            raise TypeError(f"prefix must be a string, got {prefix!r}")
+        keys = [key async for key in self.list(prefix)]
+        get = self.get_json if raw else partial(self.get, exact=exact)
+        return await read_entries(get, keys, missing_ok=missing_ok, run_workers=self._run_workers)
 
     async def set(
         self,

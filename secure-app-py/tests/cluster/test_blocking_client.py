@@ -38,7 +38,7 @@ if sys.argv[2] == "after":
     monkey.patch_all()
 store = SecureClient(sys.argv[1], "token-admin-123", tls=Trust(cert="server.crt"))
 joinall([spawn(store.set, f"{sys.argv[2]}/{n}", n) for n in range(5)], raise_error=True)
-print(len(list(store.list(sys.argv[2]))))
+print(len(list(store.list(sys.argv[2]))), len(store.get_prefix(sys.argv[2])))
 """
 
 
@@ -51,4 +51,4 @@ async def test_blocking_client_works_whenever_gevent_patches(tmp_path: Path, mon
             result = await asyncio.to_thread(
                 subprocess.run, command, cwd=tmp_path, capture_output=True, text=True, timeout=60
             )
-            assert result.stdout.strip() == "5", result.stderr
+            assert result.stdout.strip() == "5 5", result.stderr

@@ -84,7 +84,17 @@ SENT_ONCE = {
 # A late copy of these can only revoke the same token again, or issue one that is never delivered.
 OWN_TOKEN = {"login", "login_jwt", "revoke_self"}
 OTHER_METHODS = {
-    *("get", "get_json", "get_bytes", "list", "history", "watch", "tokens", "capabilities"),
+    *(
+        "get",
+        "get_json",
+        "get_bytes",
+        "get_prefix",
+        "list",
+        "history",
+        "watch",
+        "tokens",
+        "capabilities",
+    ),
     *("policies", "policy", "check_policy", "approle", "approles", "secret_ids"),
     *("close", "context", "inner"),
 }

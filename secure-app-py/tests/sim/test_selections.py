@@ -1,7 +1,8 @@
-"""Tests that `run` and `export` read their secrets as of one moment, with real nodes."""
+"""Tests that `run` and `export` read their secrets concurrently and as of one moment."""
 
+import asyncio
 from collections.abc import Awaitable, Callable
-from itertools import count
+from itertools import chain, count, pairwise
 from unittest import mock
 
 import pytest
@@ -32,7 +33,9 @@ async def read_with_changes(
         return await get_json(key)
 
     with mock.patch.object(store, "get_json", change_and_get):
-        values = (await read_selection(store, *selection)).values
+        folders, values = await read_selection(store, *selection)
+    for secret in chain(*folders.values()):
+        assert values.setdefault(secret.key, secret.value) == secret.value
     return {key: int(bytes(value)) for key, value in values.items()}
 
 
@@ -70,3 +73,44 @@ async def test_secrets_that_keep_changing_are_an_error(pair: SimulatedPair) -> N
         for selection in SELECTIONS:
             with pytest.raises(SecureError, match="secrets changed"):
                 await read_with_changes(store, selection, lambda _: store.txn(ops))
+
+
+@simulated()
+async def test_key_that_moves_during_every_pass_is_an_error(pair: SimulatedPair) -> None:
+    async def rename(_: int) -> None:
+        [key] = [key async for key in store.list("db/key")]
+        await store.txn([{"op": "delete", "key": key}, *set_all((f"{key}+",), 1)])
+
+    async with pair.client() as store:
+        await store.set("db/key", 1)
+        with pytest.raises(SecureError, match="secrets changed"):
+            await read_with_changes(store, (("db/",), ()), rename)
+
+
+@simulated()
+async def test_error_is_that_of_the_first_key_even_if_it_arrives_last(pair: SimulatedPair) -> None:
+    async with pair.client() as store:
+        with pytest.raises(SecureError, match=r"^z: 404"):
+            await read_with_changes(store, ((), ("z", "a")), lambda n: asyncio.sleep(1 - n))
+
+
+@simulated()
+async def test_many_secrets_take_few_round_trips(pair: SimulatedPair) -> None:
+    async def time_reads(key_count: int) -> list[float]:
+        prefix = f"{key_count}/"
+        keys = tuple(f"{prefix}{number}" for number in range(key_count))
+        await store.txn(set_all(keys, 1))
+        times_s = [pair.loop.time()]  # This is virtual time.
+        for read in (
+            store.get_prefix(prefix),
+            read_selection(store, [prefix]),
+            read_selection(store, [], keys),
+        ):
+            await read
+            times_s.append(pair.loop.time())
+        return [end_s - start_s for start_s, end_s in pairwise(times_s)]
+
+    async with pair.client() as store:
+        pair.loop.net.delay_ms = (20, 20)
+        for few_s, many_s in zip(await time_reads(3), await time_reads(200), strict=True):
+            assert many_s <= 6 * few_s

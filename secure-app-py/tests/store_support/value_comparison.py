@@ -82,7 +82,8 @@ class ValueComparison:
     async def check_export(self, observer: Caller) -> None:
         """Check the values that the commands `export` and `run` receive."""
         async with self.pair.client() as store:
-            values = list(map(bytes, (await read_selection(store, [""])).values.values()))
+            secrets = (await read_selection(store, [""])).folders[""]
+        values = [bytes(secret.value) for secret in secrets]
         assert find_markers(values) == [m for key in KEYS for m in self.model.read(observer, key)]
 
     async def check_reads(self, node: Host, caller: Caller, token: str, is_primary: bool) -> None:

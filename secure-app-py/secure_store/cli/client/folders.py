@@ -2,13 +2,12 @@
 
 import re
 from collections.abc import Sequence
-from contextlib import nullcontext, suppress
 from typing import NamedTuple
 
 import msgspec
 
-from secure_store.cli.program import naming
-from secure_store.client import NotFound, SecureClient, SecureError
+from secure_store.client import Entry, NotFound, SecureClient, SecureError
+from secure_store.client.concurrent_reads import read_entries
 
 MAX_PASSES = 6
 _SEPARATED_NAME = re.compile(r"[^A-Za-z0-9][^/]*")
@@ -23,7 +22,7 @@ class Secret(NamedTuple):
 
 
 class Selection(NamedTuple):
-    """The secrets of each requested folder, and the values of all keys that were read."""
+    """The secrets of each requested folder, and the values of the single keys."""
 
     folders: dict[str, list[Secret]]
     values: dict[str, msgspec.Raw]
@@ -39,53 +38,53 @@ async def read_selection(
 ) -> Selection:
     """Read folders and single keys, so that no transaction is seen in part.
 
-    Each key needs its own request. If two consecutive passes return the same keys, versions and
-    values, the store had all of them at the moment between those passes.
+    `get_prefix` alone is not a snapshot. But if two consecutive passes return the same keys,
+    versions and values, the store had all of them at one moment during those passes.
 
     Raises:
         SecureError: A request failed, or the secrets kept changing.
     """
-    previous = None
+    keys, previous = list(dict.fromkeys(keys)), None
     for _ in range(MAX_PASSES):
-        folders = {prefix: await _list_folder(store, prefix) for prefix in prefixes}
-        listed = [key for names in folders.values() for key in names]
-        selected, found = dict.fromkeys((*keys, *listed)), {}
-        for key in selected:
-            # A listed key may have been deleted since, which requires another pass.
-            with naming(key), nullcontext() if key in keys else suppress(NotFound):
-                entry = await store.get_json(key)
-                found[key] = entry.version, entry.value
-        is_one_request = not prefixes and len(selected) == 1
-        if len(found) == len(selected) and (is_one_request or (folders, found) == previous):
-            values = {key: value for key, (_, value) in found.items()}
+        try:
+            folders = {prefix: await _read_folder(store, prefix) for prefix in prefixes}
+        except NotFound:
+            continue  # A listed key is gone, and its transaction may have created another one.
+        entries = await read_entries(store.get_json, keys)
+        is_one_request = not prefixes and len(keys) == 1
+        if is_one_request or (folders, entries) == previous:
             secrets = {
-                prefix: [Secret(name, key, values[key]) for key, name in names.items()]
-                for prefix, names in folders.items()
+                prefix: [Secret(key.removeprefix(start), key, e.value) for key, e in found.items()]
+                for prefix, (start, found) in folders.items()
             }
-            return Selection(secrets, values)
-        previous = folders, found
+            return Selection(secrets, {key: entry.value for key, entry in entries.items()})
+        previous = folders, entries
     raise SecureError(
         f"the secrets changed during each of {MAX_PASSES} attempts to read them: try again later, "
         "or select fewer secrets"
     )
 
 
-async def _list_folder(store: SecureClient, prefix: str) -> dict[str, str]:
-    """Return the name of each key in the folder `prefix`, whose final slash is optional.
+async def _read_folder(store: SecureClient, prefix: str) -> tuple[str, dict[str, Entry]]:
+    """Read the folder `prefix`, whose final slash is optional.
 
     If there is no such folder, the prefix may also end at another separator, as `app_` or `app`
     does in the key `app_password`. It never ends in the middle of a word.
+
+    Returns:
+        The start of the keys, which is not part of the secrets' names, and the entries.
     """
     folder = as_folder(prefix)
-    keys = [key async for key in store.list(folder)]
-    if not keys and folder != prefix:
-        folder, ends_with_separator = prefix, not prefix[-1].isalnum()
-        keys = [
-            key
-            async for key in store.list(prefix)
-            if ends_with_separator or _SEPARATED_NAME.fullmatch(key.removeprefix(prefix))
-        ]
-    return {key: key.removeprefix(folder) for key in keys}
+    entries = await store.get_prefix(folder, raw=True, missing_ok=False)
+    if entries or folder == prefix:
+        return folder, entries
+    # `get_prefix` would also read the secrets of `app2/`, which may be forbidden to the token.
+    keys = [
+        key
+        async for key in store.list(prefix)
+        if not prefix[-1].isalnum() or _SEPARATED_NAME.fullmatch(key.removeprefix(prefix))
+    ]
+    return prefix, await read_entries(store.get_json, keys)
 
 
 def describe_empty(prefix: str) -> str:
