@@ -105,6 +105,7 @@ _MODULE_DOCSTRING_ONLY = """\
 def _fixtures_page() -> str:
     return (
         f"# pytest fixtures\n\n::: testkit.fixtures.plugin\n{_MODULE_DOCSTRING_ONLY}\n"
+        "::: testkit.fixtures.nodes.LiveNode\n\n"
         "::: testkit.fixtures.clusters.LiveCluster\n"
     )
 

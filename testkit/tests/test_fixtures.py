@@ -12,8 +12,8 @@ import pytest
 
 from testkit.cluster import HttpClient, NoReply, Reply, unverified_tls_context
 from testkit.cluster.waiting import TIMEOUT_SCALE
-from testkit.fixtures.clusters import LiveCluster, NotInstalled
-from testkit.fixtures.services import LAYOUTS
+from testkit.fixtures.clusters import LiveCluster
+from testkit.fixtures.services import LAYOUTS, NotInstalled
 
 pytestmark = pytest.mark.full
 
