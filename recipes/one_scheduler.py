@@ -2,6 +2,7 @@
 
 Start this script on every machine. The process that wins the election runs the jobs while the
 others wait. If that process crashes or loses its connection, another one takes over within seconds.
+To produce a job once for each period, see periodic_job.py.
 
 Usage:
 
