@@ -7,7 +7,7 @@ import shlex
 import pytest
 
 from scripts.tests.checkout import CHECKOUT_MARKS, temporary_checkout
-from scripts.tests.manual_pages import python_program, shell_lines
+from scripts.tests.manual_pages import code_blocks, python_program, shell_lines
 from scripts.tests.sandbox import LONG_TIMEOUTS, ROOT
 from testkit.cluster import until
 
@@ -128,7 +128,15 @@ def test_installed_testkit_provides_cluster_fixtures(checkout, tmp_path):
     program = python_program("docs/clients.md", "Test your program with pytest")
     (tmp_path / "test_orders.py").write_text(program)
     checkout.shell(install)
-    assert "1 passed" in checkout.shell(f"cd {shlex.quote(str(tmp_path))} && {run}")
+    assert "2 passed" in checkout.shell(f"cd {shlex.quote(str(tmp_path))} && {run}")
+    (settings,) = code_blocks(
+        "docs/clients.md", "Test an application that creates its client on import"
+    )
+    (tmp_path / "pyproject.toml").write_text(settings.text)
+    (tmp_path / "conftest.py").write_text(
+        "import message_queue; queue = message_queue.QueueClient()"
+    )
+    assert "2 passed" in checkout.shell(f"cd {shlex.quote(str(tmp_path))} && {run}")
 
 
 def test_queue_test_commands(checkout):
