@@ -350,7 +350,8 @@ def test_work_queue_recipe_retries_then_dead_letters(
     dead_letters = until_blocking(
         lambda: installation.run(*recipe, "dead", env=cluster_env), "a dead letter"
     )
-    assert dead_letters == "budi: max_deliveries\n"
+    assert re.fullmatch(r"budi: ValueError at \S*work_queue.py:\d+\n", dead_letters)
+    assert installation.run(*recipe, "again", env=cluster_env) == "requeued: 1\n"
 
 
 def test_shared_cache_recipe_never_serves_stale_value(installation: Installation) -> None:
