@@ -22,10 +22,14 @@ if TYPE_CHECKING:
         CacheError,
         CacheUnavailable,
         Entry,
+        InvalidArgument,
         KeyReused,
         ListingUnsupportedError,
+        Misconfigured,
         NotAnInteger,
         NotRunning,
+        Refused,
+        Unavailable,
         UnreadableValue,
         Untrusted,
         ValueTooLarge,
@@ -36,24 +40,13 @@ if TYPE_CHECKING:
 
 __version__ = "0.8.0"
 
+# The other exported names are in `errors`.
 _MODULE_BY_NAME = {
     "CacheClient": "client",
-    "CacheError": "errors",
     "CacheNode": "embedded",
-    "CacheUnavailable": "errors",
     "ConfigError": "vendor.nodekit.config.errors",
-    "Entry": "errors",
-    "KeyReused": "errors",
-    "ListingUnsupportedError": "errors",
-    "NotAnInteger": "errors",
-    "NotRunning": "errors",
     "PickleSerializer": "serializers",
     "Serializer": "serializers",
-    "UnreadableValue": "errors",
-    "Untrusted": "errors",
-    "ValueTooLarge": "errors",
-    "VersionMismatch": "errors",
-    "WrongService": "errors",
 }
 __all__ = [
     "CacheClient",
@@ -62,12 +55,16 @@ __all__ = [
     "CacheUnavailable",
     "ConfigError",
     "Entry",
+    "InvalidArgument",
     "KeyReused",
     "ListingUnsupportedError",
+    "Misconfigured",
     "NotAnInteger",
     "NotRunning",
     "PickleSerializer",
+    "Refused",
     "Serializer",
+    "Unavailable",
     "UnreadableValue",
     "Untrusted",
     "ValueTooLarge",
@@ -78,9 +75,9 @@ __all__ = [
 
 def __getattr__(name: str) -> object:
     """Import the exported names lazily, so that importing the core loads no other layer."""
-    if name not in _MODULE_BY_NAME:
+    if name not in __all__:
         raise AttributeError(f"module {__name__!r} has no attribute {name!r}")
-    return getattr(import_module(f"{__name__}.{_MODULE_BY_NAME[name]}"), name)
+    return getattr(import_module(f"{__name__}.{_MODULE_BY_NAME.get(name, 'errors')}"), name)
 
 
 __dir__ = partial(list_names, __name__)

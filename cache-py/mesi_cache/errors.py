@@ -4,10 +4,53 @@ from collections.abc import Sequence
 from dataclasses import dataclass
 from typing import Any
 
-from mesi_cache.core.step import Unavailable
+from mesi_cache.core import step
 from mesi_cache.log_labels import redact_long_key
-from mesi_cache.vendor.nodekit.client.errors import MAY_STILL_RUN, PicklableError
 from mesi_cache.vendor.nodekit.client.redaction import Redacted
+from mesi_cache.vendor.nodekit.exceptions import (
+    ClientError,
+    InvalidArgument,
+    Misconfigured,
+    Refused,
+    Unavailable,
+    Untrusted,
+    WrongService,
+    adopt_family,
+    invalid_argument,
+    refusal,
+)
+
+__all__ = [
+    "CacheError",
+    "CacheUnavailable",
+    "Entry",
+    "InvalidArgument",
+    "KeyReused",
+    "ListingUnsupportedError",
+    "Misconfigured",
+    "NotAnInteger",
+    "NotRunning",
+    "Refused",
+    "Unavailable",
+    "UnreadableValue",
+    "UnsafeKeyError",
+    "Untrusted",
+    "ValueTooLarge",
+    "VersionMismatch",
+    "WrongService",
+    "invalid_argument",
+    "refusal",
+]
+
+CacheError = ClientError
+"""Base class of the cache's exceptions.
+
+A message shows a digest in place of a cache key of 16 or more characters, because such a key may be
+a session ID. The `key` attribute, where it exists, holds the key itself.
+"""
+adopt_family(__name__, "CacheError")
+
+KEY_REUSED = "Idempotency-Key was used for another request"  # The `error` of `KeyReused`.
 
 
 @dataclass(frozen=True, slots=True, repr=False)
@@ -27,18 +70,11 @@ class Entry(Redacted):
     ttl: float | None
 
 
-class CacheError(PicklableError):
-    """Base class of the cache's exceptions.
-
-    A message shows a digest in place of a cache key of 16 or more characters, because such a key
-    may be a session ID. The `key` attribute, where it exists, holds the key itself.
-    """
-
-
-class CacheUnavailable(CacheError):
+class CacheUnavailable(Unavailable):
     """The cache could not serve a request in time.
 
-    The cache raises this exception instead of returning a value that might be stale.
+    The cache raises this exception instead of returning a value that might be stale. It is the
+    only `Unavailable` that `miss_on_outage` and `memoize` ignore, so they hide no `Misconfigured`.
 
     Attributes:
         definite: True if the request had no effect and will not take effect later. If it is False,
@@ -50,19 +86,9 @@ class CacheUnavailable(CacheError):
 
     failed_keys: Sequence[str] = ()
 
-    def __init__(self, answer: Unavailable, key: str) -> None:
-        outcome = "" if answer.definite else f". {MAY_STILL_RUN}"
-        super().__init__(f"{redact_long_key(key)!r}: {answer.reason}{outcome}")
-        self.definite = answer.definite
+    def __init__(self, answer: step.Unavailable, key: str) -> None:
+        super().__init__(f"{redact_long_key(key)!r}: {answer.reason}", definite=answer.definite)
         self.key = key
-
-
-class Untrusted(CacheError):
-    """A node's TLS certificate could not be verified. The request and the token were not sent."""
-
-
-class WrongService(CacheError):
-    """The server is not a cache node, or it does not use the protocol of its URL."""
 
 
 class NotRunning(CacheUnavailable, RuntimeError):
@@ -108,14 +134,14 @@ class UnreadableValue(CacheError):
         self._version = 0  # The version of the value if `entry` raised this, and otherwise 0.
 
 
-class ValueTooLarge(CacheError, ValueError):
+class ValueTooLarge(InvalidArgument):
     """A value exceeds the node's `max_body_bytes`, and was not written.
 
     Binary and serialized values are stored as base64, so the default of 1 MiB allows about 750 KiB.
     """
 
 
-class UnsafeKeyError(ValueError):
+class UnsafeKeyError(InvalidArgument):
     """The backing store is an HTTP origin, where the key would not have a resource of its own."""
 
 
@@ -123,5 +149,5 @@ class ListingUnsupportedError(CacheError):
     """`clear` failed because the backing store is an HTTP origin, which cannot list its keys."""
 
 
-class KeyReused(CacheError):
+class KeyReused(Refused):
     """An idempotency key was reused for a different write, which was not applied."""

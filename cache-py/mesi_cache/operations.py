@@ -23,12 +23,14 @@ from mesi_cache.core.records import (
 )
 from mesi_cache.core.step import Found, Missing, Unavailable, WriteResult
 from mesi_cache.errors import (
+    KEY_REUSED,
     CacheUnavailable,
     Entry,
     KeyReused,
     NotAnInteger,
     UnreadableValue,
     VersionMismatch,
+    invalid_argument,
 )
 from mesi_cache.log_labels import redact_long_key
 from mesi_cache.serializers import Serializer, ValueCodec
@@ -265,7 +267,9 @@ class CacheOperations(ABC):
             KeyReused: `idempotency_key` was already used for a different write.
         """
         if type(expected_version) is not int or not 0 <= expected_version <= MAX_VERSION:
-            raise ValueError(f"expected_version: expected 0 or a version, got {expected_version!r}")
+            raise invalid_argument(
+                f"expected_version: expected 0 or a version, got {expected_version!r}"
+            )
         ttl_ms = KEEP_TTL if isinstance(ttl, EllipsisType) else ttl_to_ms(ttl)
         operation = Cas(expected_version, self._encode_value(value), ttl_ms)
         outcome = await self._apply(key, operation, idempotency_key)
@@ -322,7 +326,7 @@ class CacheOperations(ABC):
             NotAnInteger: The value is not an integer, or the sum is out of range.
         """
         if type(by) is not int or abs(by) > MAX_INCREMENT:  # `isinstance` would accept a bool.
-            raise ValueError(f"by: expected an integer of at most 53 bits, got {by!r}")
+            raise invalid_argument(f"by: expected an integer of at most 53 bits, got {by!r}")
         outcome = await self._apply(key, Incr(by, ttl_to_ms(ttl)), idempotency_key)
         if outcome.status == "not_integer" or outcome.value is None:
             raise NotAnInteger(f"the value of {redact_long_key(key)!r} is not an integer in range")
@@ -434,7 +438,8 @@ class CacheOperations(ABC):
         response = await self._write(check_key(key), operation, idempotency_key)
         outcome = outcome_or_raise(response, key)
         if outcome.status == "reused":
-            raise KeyReused(f"{idempotency_key!r} was already used for a different write")
+            detail = f"{idempotency_key!r} was already used for a different write"
+            raise KeyReused(422, {"error": KEY_REUSED, "detail": detail})
         return outcome
 
     def _encode_value(self, value: Any) -> bytes:
@@ -451,7 +456,7 @@ def found_or_raise(response: ReadResponse, key: str) -> Found | None:
 def _stored_keys(keys: Iterable[str], *, allow_string: bool = True) -> dict[str, str]:
     """Map the stored form of each distinct key to the key."""
     if isinstance(keys, str) and not allow_string:  # Each character would count as a key.
-        raise TypeError(f"keys: expected a list of keys, got the string {keys!r}")
+        raise invalid_argument(f"keys: expected a list of keys, got the string {keys!r}")
     return {check_key(key): key for key in keys}
 
 

@@ -14,7 +14,7 @@ from mesi_cache.core.stored_form import (
     unwrap_bytes,
     wrap_bytes,
 )
-from mesi_cache.errors import UnreadableValue
+from mesi_cache.errors import InvalidArgument, UnreadableValue, invalid_argument
 
 MAX_VERIFIED_BYTES = 32 << 20
 _VERIFIED_ENTRY_BYTES = 300  # The approximate overhead of remembering one value.
@@ -62,7 +62,7 @@ class PickleSerializer:
         self, secret: str | bytes, *, fallback_secrets: Iterable[str | bytes] = ()
     ) -> None:
         if isinstance(fallback_secrets, str | bytes):  # Each character would become a secret.
-            raise TypeError("fallback_secrets: expected a list of secrets")
+            raise invalid_argument("fallback_secrets: expected a list of secrets")
         self._keys = [_derive_key(each) for each in (secret, *fallback_secrets)]
 
     def __eq__(self, other: object) -> bool:
@@ -109,9 +109,9 @@ class PickleSerializer:
 def _derive_key(secret: str | bytes) -> bytes:
     """Derive a key, so that signatures made with `secret` for other purposes are not valid here."""
     if not isinstance(secret, str | bytes):
-        raise TypeError(f"secret: expected a string or bytes, got {type(secret).__name__}")
+        raise invalid_argument(f"secret: expected a string or bytes, got {type(secret).__name__}")
     if not secret:
-        raise ValueError("secret: must not be empty")
+        raise invalid_argument("secret: must not be empty")
     secret_bytes = secret.encode() if isinstance(secret, str) else secret
     return hmac.digest(secret_bytes, _SIGNING_CONTEXT, "sha256")
 
@@ -169,13 +169,13 @@ class ValueCodec:
     def __init__(self, serializer: Serializer | None) -> None:
         name = str(getattr(serializer, "__name__", serializer))
         if name in _UNSAFE_MODULES:
-            raise ValueError(
+            raise invalid_argument(
                 "serializer: unsigned pickles would let every writer run code in this process: "
                 "use mesi_cache.PickleSerializer(secret)"
             )
         has_methods = hasattr(serializer, "dumps") and hasattr(serializer, "loads")
         if serializer is not None and not has_methods:
-            raise TypeError(
+            raise invalid_argument(
                 f"serializer: expected an object with dumps and loads, got {serializer!r}"
             )
         self.serializer = serializer
@@ -192,10 +192,12 @@ class ValueCodec:
             return wrap_bytes(value)
         try:
             text = validation.encode(value)
+        except InvalidArgument:
+            raise
         except TypeError as e:
             raise TypeError(f"{e}, or pass serializer= to store other types") from None
         if text.startswith(MARKER_START):
-            raise ValueError("value: an object's first key must not start with '$mesi_'")
+            raise invalid_argument("value: an object's first key must not start with '$mesi_'")
         return text
 
     def decode(self, key: str, text: bytes) -> Any:

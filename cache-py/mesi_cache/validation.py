@@ -13,6 +13,7 @@ from mesi_cache.core.stored_form import (
     MAX_STORED_KEY_BYTES,
     shorten_key,
 )
+from mesi_cache.errors import invalid_argument
 from mesi_cache.vendor.nodekit.formats import json_codec
 
 MAX_TTL_S = 10 * 365 * 86_400
@@ -28,7 +29,7 @@ _decode_any_size = msgspec.json.Decoder(float_hook=float).decode
 
 
 def check_key(key: str) -> str:
-    """Return the stored form of `key`, or raise TypeError or ValueError if it is invalid."""
+    """Return the stored form of `key`, or raise `InvalidArgument`."""
     if (
         type(key) is str
         and key.isascii()
@@ -36,28 +37,41 @@ def check_key(key: str) -> str:
         and "\x00" not in key
     ):
         return key  # The usual case, which needs no encoding.
-    if not isinstance(key, str):
-        raise TypeError(f"key: expected a string, got {type(key).__name__}")
-    if not key or len(key.encode()) > MAX_KEY_BYTES or "\x00" in key:
-        raise ValueError(f"key: expected 1 to {MAX_KEY_BYTES} bytes without NUL")
-    return shorten_key(key)
+    return shorten_key(_check_text(key, "key", 1, MAX_KEY_BYTES))
 
 
 def check_prefix(prefix: str) -> str:
-    """Return a key prefix if it is valid, or raise TypeError or ValueError."""
-    if not isinstance(prefix, str):
-        raise TypeError(f"prefix: expected a string, got {type(prefix).__name__}")
-    if len(prefix.encode()) > MAX_PREFIX_BYTES or "\x00" in prefix:
-        raise ValueError(f"prefix: expected at most {MAX_PREFIX_BYTES} bytes without NUL")
-    return prefix
+    """Return a key prefix if it is valid, or raise `InvalidArgument`."""
+    return _check_text(prefix, "prefix", 0, MAX_PREFIX_BYTES)
+
+
+def _check_text(text: object, name: str, min_bytes: int, max_bytes: int) -> str:
+    """Return a key or a prefix. An error does not repeat it, because it may be a session ID."""
+    if not isinstance(text, str):
+        raise invalid_argument(f"expected a string, got {type(text).__name__}", field=name)
+    try:
+        size = len(text.encode())
+    except UnicodeEncodeError as error:
+        raise invalid_argument(str(error), field=name) from None
+    if not min_bytes <= size <= max_bytes or "\x00" in text:
+        found = "a NUL" if "\x00" in text else f"{size} bytes"
+        raise invalid_argument(
+            f"expected {min_bytes} to {max_bytes} bytes without NUL, got {found}", field=name
+        )
+    return text
 
 
 def check_idempotency_key(idempotency_key: object) -> None:
-    """Raise `TypeError` or `ValueError` unless the argument is a valid idempotency key."""
+    """Raise `InvalidArgument` unless the argument is a valid idempotency key."""
     if not isinstance(idempotency_key, str):
-        raise TypeError(f"idempotency_key: expected a string, got {type(idempotency_key).__name__}")
+        raise invalid_argument(
+            f"idempotency_key: expected a string, got {type(idempotency_key).__name__}"
+        )
     if not 0 < len(idempotency_key) <= MAX_IDEMPOTENCY_KEY_LENGTH:
-        raise ValueError(f"idempotency_key: expected 1 to {MAX_IDEMPOTENCY_KEY_LENGTH} characters")
+        raise invalid_argument(
+            f"idempotency_key: expected 1 to {MAX_IDEMPOTENCY_KEY_LENGTH} characters, "
+            f"got {len(idempotency_key)}"
+        )
 
 
 def decode(text: bytes | msgspec.Raw) -> Any:
@@ -73,7 +87,7 @@ def encode(value: Any) -> bytes:
 
     Raises:
         TypeError: The value contains a type that would not survive a round trip.
-        ValueError: The value is not representable in JSON.
+        InvalidArgument: The value is not representable in JSON.
     """
     if type(value) is msgspec.Raw:  # Already JSON text.
         return compact(value)
@@ -86,9 +100,9 @@ def ttl_to_ms(ttl: Duration | None, name: str = "ttl") -> int:
         return 0
     seconds = ttl.total_seconds() if isinstance(ttl, timedelta) else ttl
     if not hasattr(seconds, "__float__"):
-        raise TypeError(f"{name}: expected seconds or a timedelta, got {ttl!r}")
+        raise invalid_argument(f"{name}: expected seconds or a timedelta, got {ttl!r}")
     if not 0 < seconds <= MAX_TTL_S:
-        raise ValueError(
+        raise invalid_argument(
             f"{name}: expected more than 0 and at most {MAX_TTL_S} seconds, got {ttl!r}"
         )
     return max(1, round(seconds * 1000))

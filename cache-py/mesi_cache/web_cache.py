@@ -20,6 +20,7 @@ from mesi_cache.core.stored_form import is_safe_path, shorten_key
 from mesi_cache.errors import (
     CacheUnavailable,
     Entry,
+    InvalidArgument,
     NotAnInteger,
     UnreadableValue,
     UnsafeKeyError,
@@ -287,6 +288,8 @@ class WebCache:
             return self._increment_with_cas(
                 cache_key, delta, partial(self._add, cache_key, ttl=None)
             )
+        except InvalidArgument:
+            raise
         except TypeError as error:
             raise NotAnInteger(
                 f"cannot add to the value of {redact_long_key(cache_key)!r}: {error}"

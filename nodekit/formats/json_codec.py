@@ -15,6 +15,8 @@ from typing import Any
 
 import msgspec
 
+from ..exceptions import invalid_argument
+
 
 def _to_builtin(value: object) -> object:
     """Convert a subclass of a JSON type, such as NumPy's float64, to its base type."""
@@ -83,14 +85,16 @@ def to_json(value: Any, name: str, *, exact: bool = False) -> bytes:
             `Decimal` instead of `float`.
 
     Raises:
-        TypeError: The value contains a type that would be read back as another.
-        ValueError: The value contains a number or a string that JSON does not support, such as NaN.
+        TypeError: The value contains a type that would be read back as another. This is no
+            `ClientError`, so that a handler for failed requests does not hide it.
+        InvalidArgument: The value contains a number or a string that JSON lacks, such as NaN.
     """
     try:
         text = encode(value)
-    except (TypeError, ValueError) as exc:
-        error_type = TypeError if isinstance(exc, TypeError) else ValueError
-        raise error_type(f"{name}: {exc}") from None
+    except TypeError as exc:
+        raise TypeError(f"{name}: {exc}") from None
+    except ValueError as exc:
+        raise invalid_argument(f"{name}: {exc}") from None
     if type(value) in _LOSSLESS_TYPES:
         return text
     with suppress(msgspec.DecodeError):  # Raised for a Decimal outside the range of floats.
@@ -134,12 +138,12 @@ def _check_lossless(value: Any, name: str, *, exact: bool) -> None:
             _check_lossless(item, f"{name}[{index}]", exact=exact)
     elif cls is float:
         if not isfinite(value):
-            raise ValueError(f"{name}: JSON cannot represent {value}")
+            raise invalid_argument(f"{name}: JSON cannot represent {value}")
         if exact:
             raise TypeError(f"{name}: with exact=True, write the float as Decimal('{value}')")
     elif cls is Decimal and exact:  # Encoding has already rejected one that is not finite.
         if value.as_tuple().exponent == 0:
-            raise ValueError(
+            raise invalid_argument(
                 f"{name}: {value!r} would be read back as an int: convert it with int()"
             )
     elif cls not in _LOSSLESS_TYPES:

@@ -13,9 +13,11 @@ __version__ = "0.8.0"
 __all__ = [
     "IncompleteList",
     "IncompleteRedrive",
+    "InvalidArgument",
     "LeaseLost",
     "Message",
     "MessageId",
+    "Misconfigured",
     "OutcomeUnknown",
     "Peeked",
     "PeekedMessage",
@@ -36,9 +38,11 @@ if TYPE_CHECKING:
     from message_queue.client import (
         IncompleteList,
         IncompleteRedrive,
+        InvalidArgument,
         LeaseLost,
         Message,
         MessageId,
+        Misconfigured,
         OutcomeUnknown,
         Peeked,
         PeekedMessage,

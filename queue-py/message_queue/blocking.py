@@ -33,8 +33,10 @@ from message_queue import client
 from message_queue.client import (
     IncompleteList,
     IncompleteRedrive,
+    InvalidArgument,
     LeaseLost,
     MessageId,
+    Misconfigured,
     OutcomeUnknown,
     Peeked,
     PeekedMessage,
@@ -68,9 +70,11 @@ from message_queue.vendor.nodekit.client.runtime.blocking import (
 __all__ = [
     "IncompleteList",
     "IncompleteRedrive",
+    "InvalidArgument",
     "LeaseLost",
     "Message",
     "MessageId",
+    "Misconfigured",
     "OutcomeUnknown",
     "Peeked",
     "PeekedMessage",

@@ -15,7 +15,7 @@ from mesi_cache.cli.members import CacheMembers
 from mesi_cache.client import CacheClient, Row
 from mesi_cache.client.protocol import CANNOT_READ
 from mesi_cache.core.stored_form import unwrap_bytes
-from mesi_cache.errors import CacheError, CacheUnavailable, Untrusted, WrongService
+from mesi_cache.errors import CacheError, CacheUnavailable, Misconfigured
 from mesi_cache.vendor.nodekit.cli import commands, dev_cluster, layouts, terminal, token_commands
 from mesi_cache.vendor.nodekit.cli.members import group as members
 from mesi_cache.vendor.nodekit.client.credentials import Token
@@ -246,7 +246,7 @@ def _run_with_client[T](
     except CacheUnavailable as e:
         left = f". These keys may remain: {shlex.join(e.failed_keys)}" if e.failed_keys else ""
         commands.fail(f"no node is available: {e}{left}", commands.EXIT_UNAVAILABLE)
-    except (Untrusted, WrongService) as e:
+    except Misconfigured as e:
         commands.fail(commands.describe_misconfiguration(e), commands.EXIT_UNAVAILABLE)
     except (CacheError, ValueError) as e:
         commands.fail(f"request rejected: {e}", 1)

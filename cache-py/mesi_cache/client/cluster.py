@@ -33,9 +33,13 @@ from mesi_cache.client.routing import SLOW_RESPONSE_S, HomeRouter
 from mesi_cache.client.write_ids import CLEAR_KEY, LabeledWrite
 from mesi_cache.core.step import FORGOTTEN_REASON
 from mesi_cache.core.stored_form import is_safe_path
-from mesi_cache.errors import CacheError, Untrusted, WrongService
+from mesi_cache.errors import CacheError
 from mesi_cache.validation import MAX_BATCH
-from mesi_cache.vendor.nodekit.client.errors import NodeError, UnavailableError, UntrustedError
+from mesi_cache.vendor.nodekit.client.errors import (
+    NodeError,
+    UnavailableError,
+    to_unavailable,
+)
 from mesi_cache.vendor.nodekit.client.failover import Limits, limits_for
 from mesi_cache.vendor.nodekit.client.group import NodeGroup
 from mesi_cache.vendor.nodekit.client.messages import Request, Response, Safety
@@ -282,8 +286,7 @@ class Cluster:
     def _interpret_failure(self, error: NodeError) -> Row:
         """Return the row for an outage. Raise the exception for a mistake in the settings."""
         if not isinstance(error, UnavailableError):
-            error_type = Untrusted if isinstance(error, UntrustedError) else WrongService
-            raise error_type(str(error)) from None
+            raise to_unavailable(error) from None
         if error.last_response is not None:
             self.router.refresh_if_due()
         return Row(definite=error.definite, reason=str(error))

@@ -20,20 +20,22 @@ from mesi_cache.core.records import (
 from mesi_cache.core.step import Found, Missing, Unavailable, WriteResult
 from mesi_cache.core.stored_form import UNREADABLE
 from mesi_cache.errors import (
-    CacheError,
+    KEY_REUSED,
     ListingUnsupportedError,
     UnsafeKeyError,
     ValueTooLarge,
     WrongService,
+    invalid_argument,
+    refusal,
 )
 from mesi_cache.validation import HEADER_SAFE_TEXT
 from mesi_cache.vendor.nodekit.client.messages import Request, Response, Safety, encode_headers
+from mesi_cache.vendor.nodekit.exceptions import INVALID_ARGUMENT_STATUSES
 
 # Values of the `error` field that describe the state of a key.
 NOT_FOUND = "Key not found"
 RESPONSE_FULL = "Answer is full"
 CANNOT_READ = "Value cannot be read"
-KEY_REUSED = "Idempotency-Key was used for another request"
 UNSAFE_KEY = "Unsafe key"
 CANNOT_CANCEL = "Cannot cancel writes"  # The cluster keeps no backups.
 APPLIED = "applied"  # The `status` of a write that was applied before it could be canceled.
@@ -79,11 +81,11 @@ def read_request(key: str) -> Request:
 
 
 def idempotency_headers(idempotency_key: str | None) -> bytes:
-    """Return the headers of a write with an optional idempotency key, or raise ValueError."""
+    """Return the headers of a write with an optional idempotency key, if the key is valid."""
     if idempotency_key is None:
         return b""
     if not HEADER_SAFE_TEXT.fullmatch(idempotency_key):
-        raise ValueError("idempotency_key: expected visible ASCII characters")
+        raise invalid_argument("idempotency_key: expected visible ASCII characters")
     return encode_headers({"Idempotency-Key": idempotency_key})
 
 
@@ -122,8 +124,7 @@ def parse_response(request: Request, response: Response) -> Row:
     """Return the row of a response that reports a result or the state of a key.
 
     Raises:
-        ValueError: The node rejected an argument.
-        CacheError: The node rejected the request for another reason, such as a missing permission.
+        CacheError: The node rejected the request, for example for a missing permission.
     """
     status = response.status
     try:
@@ -137,22 +138,26 @@ def parse_response(request: Request, response: Response) -> Row:
     if row.field == "write_id":  # `Cluster.send_write` handles this rejection.
         return row
     message = ": ".join(filter(None, (row.error, row.field, row.detail)))
-    if row.error == UNSAFE_KEY:  # A batch may have been split, so `field` would mislead.
-        raise UnsafeKeyError(f"key: {row.detail}")
-    if status == 400:
-        raise ValueError(message or f"{response.url} returned HTTP {status}")
-    if status == 413:
-        limit = f"the node's --max_body_bytes={row.limit}" if row.limit else "a proxy's limit"
-        detail = f" ({row.detail})" if row.detail else ""
-        size = len(request.body)
-        raise ValueTooLarge(f"Request body too large: {size} bytes exceed {limit}{detail}")
     if status >= 500 and status != 501:
         return Row(definite=bool(row.definite), reason=message or f"HTTP status {status}")
-    if not message:
-        raise WrongService(f"{response.url} returned HTTP {status}, but not as a cache node would")
+    if not message and status not in INVALID_ARGUMENT_STATUSES:
+        raise WrongService(
+            f"{response.url} returned HTTP {status}, but not as a cache node would",
+            definite=request.safety is Safety.READ or (response.definite and status >= 300),
+        )
+    body, definite = response.fields(), response.definite
+    if row.error == UNSAFE_KEY:  # A batch may have been split, so the node's `field` would mislead.
+        raise UnsafeKeyError(status, body | {"field": "key"}, definite=definite)
+    if status == 413:
+        limit = f"the node's --max_body_bytes={row.limit}" if row.limit else "a proxy's limit"
+        detail = (
+            f"{len(request.body)} bytes exceed {limit}{f' ({row.detail})' if row.detail else ''}"
+        )
+        body |= {"error": "Request body too large", "detail": detail}
+        raise ValueTooLarge(status, body, definite=definite)
     if status == 501:
         raise ListingUnsupportedError(message)
-    raise CacheError(message)
+    raise refusal(status, body, definite=definite)
 
 
 def to_read_response(row: Row) -> Found | Missing | Unavailable:

@@ -8,6 +8,7 @@ from mesi_cache.client.cluster import READ_MANY, Cluster
 from mesi_cache.client.near_cache import NearCache
 from mesi_cache.client.protocol import Row, encode_json, read_request, to_read_response
 from mesi_cache.core.step import Found
+from mesi_cache.errors import invalid_argument
 from mesi_cache.operations import ReadResponse
 from mesi_cache.vendor.nodekit.client.transport.asyncio_transport import AsyncioTransport
 
@@ -25,9 +26,9 @@ class Reader:
 
     def __init__(self, cluster: Cluster, capacity: int) -> None:
         if type(capacity) is not int:
-            raise TypeError(f"capacity: expected a number of values, got {capacity!r}")
+            raise invalid_argument(f"capacity: expected a number of values, got {capacity!r}")
         if capacity < 0:
-            raise ValueError(f"capacity: expected 0 or more, got {capacity}")
+            raise invalid_argument(f"capacity: expected 0 or more, got {capacity}")
         self._cluster = cluster
         self.near = NearCache(capacity, cluster.router) if capacity else None
         self._can_suspend = isinstance(cluster.group.transport, AsyncioTransport)

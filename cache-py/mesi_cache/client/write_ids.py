@@ -74,4 +74,4 @@ class LabeledWrite:
 
 def _is_rejection(error: BaseException | None) -> bool:
     """Return whether an exception shows that a node has received and rejected the request."""
-    return isinstance(error, CacheError | ValueError) and not isinstance(error, WrongService)
+    return isinstance(error, CacheError) and not isinstance(error, WrongService)

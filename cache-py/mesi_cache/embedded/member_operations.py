@@ -40,7 +40,8 @@ class MemberOperations(CacheOperations):
     ) -> T:
         """Run `action` for `keys` on the node's event loop, once the node has an address."""
         if self._member.config.has_http_origin and not all(map(is_safe_path, keys)):
-            raise UnsafeKeyError(f"key: {UNSAFE_KEY_REASON}")
+            body = {"error": "Unsafe key", "field": "key", "detail": UNSAFE_KEY_REASON}
+            raise UnsafeKeyError(400, body)
         node = self._member.node_if_ready()
         if node is None:
             if not self._member.is_current():
@@ -103,7 +104,8 @@ class MemberOperations(CacheOperations):
         text = self._codec.encode(value)
         max_bytes = self._member.config.max_body_bytes
         if len(text) > max_bytes:
-            raise ValueTooLarge(f"value of {len(text)} bytes exceeds max_body_bytes={max_bytes}")
+            detail = f"value of {len(text)} bytes exceeds max_body_bytes={max_bytes}"
+            raise ValueTooLarge(413, {"error": "Value too large", "detail": detail})
         return text
 
 

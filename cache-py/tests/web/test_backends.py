@@ -187,7 +187,7 @@ def test_incr_version_keeps_a_value_that_it_cannot_copy(
     create_backend: CreateBackend, url: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     def reject(*_: object, **__: object) -> None:
-        raise ValueTooLarge("too large")
+        raise ValueTooLarge(413, {"error": "Value too large"})
 
     cache = create_backend(url)
     cache.set("moved", 1)

@@ -16,7 +16,7 @@ import lock_manager
 from lock_manager import blocking
 from lock_manager.cli.main import main
 from lock_manager.vendor.nodekit.client import admin_client
-from lock_manager.vendor.nodekit.client.errors import MAY_STILL_RUN
+from lock_manager.vendor.nodekit.exceptions import MAY_STILL_RUN
 from lock_support.cluster import make_cluster
 from testkit.cluster import HoldingRelay, until
 from testkit.cluster.client_calls import cancel_when, interrupt_when, public_methods, resolve

@@ -18,10 +18,9 @@ from message_queue.client import (
     Refused,
     TopicInfo,
     Unavailable,
-    Untrusted,
-    WrongService,
 )
 from message_queue.client.administration import Administrator
+from message_queue.client.errors import InvalidArgument, Misconfigured
 from message_queue.vendor.nodekit.cli import (
     commands,
     dev_cluster,
@@ -95,13 +94,15 @@ def exit_on_client_error(context: str = "") -> Iterator[None]:
     """Print an error of the client, prefixed with `context`, and exit with the matching code."""
     try:
         yield
-    except (Untrusted, WrongService) as error:
+    except Misconfigured as error:
         commands.fail(commands.describe_misconfiguration(error), commands.EXIT_UNAVAILABLE)
     except Unavailable as error:
         commands.fail(f"{context}the cluster is unavailable: {error}", commands.EXIT_UNAVAILABLE)
     except OutcomeUnknown as error:
         commands.fail(f"{context}the outcome is unknown: {error}", commands.EXIT_UNAVAILABLE)
     except Refused as error:
+        if isinstance(error, InvalidArgument) and error.is_local:
+            commands.fail(f"{context}{error}", 2)
         code = commands.EXIT_UNAVAILABLE if error.status == 503 else 1
         commands.fail(f"{context}the request was rejected: {error}", code)
     except QueueError as error:

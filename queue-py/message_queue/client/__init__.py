@@ -21,7 +21,9 @@ In that case, `message.lost` becomes true and `async with message` raises `Lease
 
 from message_queue.client.administration import IncompleteList, IncompleteRedrive
 from message_queue.client.errors import (
+    InvalidArgument,
     LeaseLost,
+    Misconfigured,
     OutcomeUnknown,
     QueueError,
     Refused,
@@ -43,9 +45,11 @@ from message_queue.client.results import (
 __all__ = [
     "IncompleteList",
     "IncompleteRedrive",
+    "InvalidArgument",
     "LeaseLost",
     "Message",
     "MessageId",
+    "Misconfigured",
     "OutcomeUnknown",
     "Peeked",
     "PeekedMessage",

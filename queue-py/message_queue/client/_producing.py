@@ -31,8 +31,8 @@ from message_queue.client._deadlines import Deadline
 from message_queue.client.connection import NO_ROOM_STATUSES, StreamConnection
 from message_queue.client.errors import OutcomeUnknown, QueueError, Unavailable
 from message_queue.client.items import Reply, StaleItem
-from message_queue.vendor.nodekit.client.errors import MAY_STILL_RUN
 from message_queue.vendor.nodekit.client.failover import SINGLE_ROUND_TIMEOUT_S
+from message_queue.vendor.nodekit.exceptions import MAY_STILL_RUN
 
 FIRST_PAUSE_S: Final = 0.002
 """The pause for a full queue starts here, doubles after a rejection, and halves after a success.

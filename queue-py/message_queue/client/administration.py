@@ -8,7 +8,14 @@ from typing import Any, Literal
 
 from msgspec import UNSET, UnsetType
 
-from message_queue.client.errors import QueueError, Refused, Unavailable, from_node_error
+from message_queue.client.errors import (
+    QueueError,
+    Refused,
+    Unavailable,
+    from_node_error,
+    invalid_argument,
+    refusal,
+)
 from message_queue.client.requests import check_name, encode_argument, quote_name
 from message_queue.client.results import Peeked, QueueInfo, QueueSettings, Redriven, TopicInfo
 from message_queue.core.ids import parse_id
@@ -273,7 +280,7 @@ class Administration(ABC):
             ValueError: `id` is not a message ID.
         """
         if id is not UNSET and max is not None:
-            raise TypeError("pass either id or max, not both")
+            raise invalid_argument("pass either id or max, not both")
         body = {"max": encode_argument(max, "max")} if id is UNSET else {"id": check_message_id(id)}
         row = await self._call("POST", f"{_queue_path(queue)}/redrive", encode(body))
         result = Redriven(row["messages"], row["remaining"], row["queue"], row["status"])
@@ -441,7 +448,7 @@ class Administration(ABC):
         except NodeError as error:
             raise from_node_error(error) from None
         if response.status >= 400:
-            raise Refused(response.status, response.fields())
+            raise refusal(response.status, response.fields())
         return response
 
 
@@ -480,7 +487,7 @@ def check_message_id(text: str) -> str:
     In a URL, a malformed ID such as "" or ".." could address the whole queue.
     """
     if parse_id(check_name(text, "id")) is None:
-        raise ValueError(f"{text!r} is not a message ID. Use an ID that peek shows.")
+        raise invalid_argument(f"{text!r} is not a message ID. Use an ID that peek shows.")
     return text
 
 

@@ -12,6 +12,7 @@ from typing import Any
 import msgspec
 from msgspec import Raw
 
+from message_queue.client.errors import invalid_argument
 from message_queue.client.requests import encode_value
 from message_queue.vendor.nodekit.formats.json_codec import decode_exactly
 
@@ -72,14 +73,14 @@ def decode_untyped(text: Raw) -> Any:
 
 
 def create_decoder(body_type: Any) -> BodyDecoder[Any]:
-    """Return the decoder for `consume(type=)`, or raise `TypeError` if the type is unsupported."""
+    """Return the decoder for `consume(type=)`, or raise `InvalidArgument` if there is none."""
     if body_type in (UNTYPED, None):
         return decode_untyped
     try:
         # A decoder accepts any class, and would then fail every message. A schema rejects it now.
         msgspec.json.schema(body_type)
     except (TypeError, NameError) as error:
-        raise TypeError(
+        raise invalid_argument(
             f"type must be a dataclass, a msgspec.Struct or another type that msgspec can decode, "
             f"got {body_type!r}"
         ) from error

@@ -496,7 +496,9 @@ class StreamConnection:
         if link.close_code == CloseCode.MESSAGE_TOO_BIG and link.pending:
             largest = max(link.pending.values(), key=lambda request: len(request.item))
             del link.pending[largest.cid]
-            set_result_if_pending(largest.future, Reply(413, {"error": "Request body too large"}))
+            detail = f"{len(largest.item)} bytes exceed the limit of the node or of a proxy"
+            body = {"error": "Request body too large", "detail": detail}
+            set_result_if_pending(largest.future, Reply(413, body))
         self._take_back(link)
         for request in link.pending.values():
             set_result_if_pending(request.future, None)

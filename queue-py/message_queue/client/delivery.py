@@ -31,7 +31,7 @@ import msgspec
 from message_queue.client._interruptions import MAX_UNCOUNTED_DELIVERIES
 from message_queue.client._reasons import reason_fields
 from message_queue.client._retries import backoff_ms, send_fitting_delay
-from message_queue.client.errors import LeaseLost, QueueError, Refused
+from message_queue.client.errors import LeaseLost, QueueError, Refused, refusal
 from message_queue.client.items import Reply
 from message_queue.clock import monotonic_ms
 
@@ -450,7 +450,7 @@ class Delivery:
                     # The message counts as settled, so it would stay hidden until its lease ends.
                     self.session.settle_in_background(op, self, **fields | {"delay_ms": 0})
                 if reply.status not in (404, 409):
-                    raise Refused(reply.status, reply.body)
+                    raise refusal(reply.status, reply.body, definite=not reply.again)
                 if op != "ack":  # Only an ack succeeds for a message that was removed.
                     self.on_receipt_rejected(reply)
                     break
@@ -469,5 +469,6 @@ class Delivery:
 def check(reply: Reply) -> dict[str, Any]:
     """Return the body of a successful response, or raise `Refused`."""
     if reply.status >= 400:
-        raise Refused(reply.status, reply.body)
+        # A request that is too large was too large in every attempt.
+        raise refusal(reply.status, reply.body, definite=not reply.again or reply.status == 413)
     return reply.body

@@ -21,7 +21,6 @@ from typing import TYPE_CHECKING
 from message_queue.client.errors import (
     QueueError,
     Refused,
-    Unavailable,
     WrongService,
     from_node_error,
 )
@@ -263,7 +262,7 @@ class Dialer:
             if (misconfiguration := as_misconfiguration(node.url, error)) is not None:
                 permanent_error = from_node_error(misconfiguration)
             elif _may_require_tls(node, error) and node.requires_tls:
-                permanent_error = Unavailable(
+                permanent_error = WrongService(
                     f"{node.url}: the server uses TLS. Use an https:// URL"
                 )
             elif isinstance(error, NotHttp) and not self._has_connected:

@@ -1,44 +1,38 @@
 """The exceptions that the queue's clients raise."""
 
-from collections.abc import Mapping
-from typing import Any
+from message_queue.vendor.nodekit.client.errors import MisconfiguredError, NodeError, to_unavailable
+from message_queue.vendor.nodekit.exceptions import (
+    MAY_STILL_RUN,
+    ClientError,
+    InvalidArgument,
+    Misconfigured,
+    Refused,
+    Unavailable,
+    Untrusted,
+    WrongService,
+    adopt_family,
+    invalid_argument,
+    refusal,
+)
 
-from message_queue.vendor.nodekit.client import errors as node_errors
+__all__ = [
+    "InvalidArgument",
+    "LeaseLost",
+    "Misconfigured",
+    "OutcomeUnknown",
+    "QueueError",
+    "Refused",
+    "Unavailable",
+    "Untrusted",
+    "WrongService",
+    "from_node_error",
+    "invalid_argument",
+    "refusal",
+]
 
-
-class QueueError(node_errors.PicklableError):
-    """Base class of all errors that the queue client raises."""
-
-
-class Refused(QueueError):
-    """Raised when the cluster rejects a request.
-
-    Attributes:
-        status: The HTTP status code.
-        body: The decoded response body, which includes an `error` string.
-    """
-
-    def __init__(self, status: int, body: Mapping[str, Any]) -> None:
-        parts = (body.get(name) for name in ("error", "field", "detail"))
-        super().__init__(f"{status}: {', '.join(str(part) for part in parts if part) or 'refused'}")
-        self.status = status
-        self.body = body
-
-
-class Unavailable(QueueError):
-    """Raised when no node could be reached before the timeout. The request had no effect."""
-
-
-class Untrusted(Unavailable):
-    """Raised when a node's certificate cannot be verified. The token was not sent."""
-
-
-class WrongService(Unavailable):
-    """Raised when the server at the client's URLs is not a node of the message queue.
-
-    If that server may have passed a change to a topic or a subscription on, the message states that
-    the request may still run.
-    """
+QueueError = ClientError
+"""Base class of all errors that the queue client raises."""
+adopt_family(__name__, "QueueError")
 
 
 class OutcomeUnknown(QueueError):
@@ -48,10 +42,18 @@ class OutcomeUnknown(QueueError):
     can wait in a proxy or at a paused node. Repeating the call does not prevent that.
 
     It is safe to retry an ack, or a produce with the same `idempotency_key`.
+
+    This is not an `Unavailable`, so a handler for that exception can produce the message again
+    without storing it twice.
+
+    Attributes:
+        definite: Always false.
     """
 
+    definite = False
+
     def __str__(self) -> str:
-        return f"{super().__str__()}. {node_errors.MAY_STILL_RUN}"
+        return f"{super().__str__()}. {MAY_STILL_RUN}"
 
 
 class LeaseLost(QueueError):
@@ -66,10 +68,8 @@ class LeaseLost(QueueError):
         self.message_id = message_id
 
 
-def from_node_error(error: node_errors.NodeError) -> QueueError:
+def from_node_error(error: NodeError) -> QueueError:
     """Convert an error of the shared client stack into the queue's own exception."""
-    if isinstance(error, node_errors.UntrustedError):
-        return Untrusted(str(error))
-    if isinstance(error, node_errors.WrongServiceError):
-        return WrongService(str(error))
-    return Unavailable(str(error)) if error.definite else OutcomeUnknown(str(error))
+    if error.definite or isinstance(error, MisconfiguredError):
+        return to_unavailable(error)
+    return OutcomeUnknown(str(error))

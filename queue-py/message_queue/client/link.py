@@ -193,7 +193,12 @@ class Link(Receiver):
         """Send a request. Its future receives the response."""
         if len(request.item) + 2 > self.max_frame_bytes:
             # The node would close the connection, on which other requests are in flight.
-            body = {"error": "Request body too large", "limit": self.max_frame_bytes}
+            detail = f"{len(request.item) + 2} bytes exceed the limit of {self.max_frame_bytes}"
+            body = {
+                "error": "Request body too large",
+                "limit": self.max_frame_bytes,
+                "detail": detail,
+            }
             request.future.set_result(Reply(413, body))
             return
         request.sends += 1

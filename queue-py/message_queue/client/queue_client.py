@@ -12,7 +12,7 @@ from message_queue.client._retries import DEFAULT_RETRY_DELAY_S
 from message_queue.client.administration import Administration
 from message_queue.client.bodies import UNTYPED, create_decoder, encode_body
 from message_queue.client.delivery import check
-from message_queue.client.errors import QueueError
+from message_queue.client.errors import QueueError, invalid_argument
 from message_queue.client.idle import MIN_IDLE_S, IdleCheck
 from message_queue.client.items import Reply
 from message_queue.client.message import Message
@@ -461,11 +461,15 @@ class QueueClient(Administration, AsyncOnly):
         `check_timeout_s` replaces the client's timeout in the check that follows `idle_s`.
         """
         if type(prefetch) is not int or not 1 <= prefetch <= MAX_PREFETCH:
-            raise ValueError(f"prefetch must be an integer between 1 and {MAX_PREFETCH}")
+            raise invalid_argument(
+                f"prefetch must be an integer between 1 and {MAX_PREFETCH}, got {prefetch!r}"
+            )
         if visibility_ms is not None and visibility_ms < MIN_VISIBILITY_MS:
-            raise ValueError(f"the visibility must be at least {MIN_VISIBILITY_MS} ms")
+            raise invalid_argument(
+                f"the visibility must be at least {MIN_VISIBILITY_MS} ms, got {visibility_ms} ms"
+            )
         if idle_s is not None and idle_s < MIN_IDLE_S:
-            raise ValueError(f"idle must be at least {MIN_IDLE_S} seconds, got {idle_s}")
+            raise invalid_argument(f"idle must be at least {MIN_IDLE_S} seconds, got {idle_s}")
         check_name(queue, "queue")
         if self._stop.is_set:
             log.warning("not consuming from %s, because stop_consuming() has been called", queue)

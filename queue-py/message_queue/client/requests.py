@@ -8,23 +8,24 @@ from urllib.parse import quote
 from msgspec import Raw
 
 from message_queue.client import tracing
+from message_queue.client.errors import invalid_argument
 from message_queue.vendor.nodekit.client.arguments import Duration, merge_milliseconds
 from message_queue.vendor.nodekit.formats.json_codec import argument_to_json, to_json
 
 
 def check_name(name: str, argument: str) -> str:
-    """Return a name if it is a valid string, or raise `TypeError` or `ValueError`."""
+    """Return a name if it is a valid string, or raise `InvalidArgument`."""
     if not isinstance(name, str):
-        raise TypeError(f"{argument} must be a string, got {type(name).__name__}")
+        raise invalid_argument(f"{argument} must be a string, got {type(name).__name__}")
     if not name.isascii():
         argument_to_json(name, argument)  # This rejects lone surrogates.
     return name
 
 
 def quote_name(name: str, argument: str) -> str:
-    """Return a name as a segment of a URL's path, or raise `TypeError` or `ValueError`."""
+    """Return a name as a segment of a URL's path, or raise `InvalidArgument`."""
     if not check_name(name, argument):
-        raise ValueError(f"{argument} must not be empty")
+        raise invalid_argument(f"{argument} must not be empty")
     return quote(name, safe="")
 
 
@@ -38,7 +39,7 @@ def hash_batch_key(key: str, message_count: int) -> str:
     either all their keys or none, so a batch is never stored in part.
     """
     if not check_name(key, "idempotency_key"):
-        raise ValueError("idempotency_key must not be empty")
+        raise invalid_argument("idempotency_key must not be empty")
     return f"{hashlib.sha256(key.encode()).hexdigest()[:32]}-{message_count}"
 
 
@@ -55,9 +56,9 @@ def encode_argument(value: object, argument: str) -> Any:
 
 
 def list_bodies(bodies: Iterable[Any]) -> list[Any]:
-    """Return the bodies of a batch, or raise `TypeError` if they look like a single body."""
+    """Return the bodies of a batch, or raise `InvalidArgument` if they look like one body."""
     if isinstance(bodies, str | bytes | bytearray | memoryview | Mapping):
-        raise TypeError(f"bodies must be a list of bodies, got one {type(bodies).__name__}")
+        raise invalid_argument(f"bodies must be a list of bodies, got one {type(bodies).__name__}")
     return list(bodies)
 
 

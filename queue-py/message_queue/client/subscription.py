@@ -18,7 +18,13 @@ from itertools import islice
 from typing import Any
 
 from message_queue.client.delivery import GROUP_TRUST_MS, Delivery, DeliveryBatch, delivered_decoder
-from message_queue.client.errors import OutcomeUnknown, QueueError, Refused, Unavailable
+from message_queue.client.errors import (
+    OutcomeUnknown,
+    QueueError,
+    Refused,
+    Unavailable,
+    refusal,
+)
 from message_queue.client.idle import FAILOVER_S, IdleCheck
 from message_queue.client.items import Reply
 from message_queue.client.leases import Consumer
@@ -167,7 +173,7 @@ class Subscription:
         if item.messages is None:
             # An error with `subscription` instead of `cid` is temporary, and the node retries.
             if item.status >= 400 and item.subscription is None:
-                self.fail(Refused(item.status, item.body))
+                self.fail(refusal(item.status, item.body))
             return
         if item.visibility_ms and item.visibility_ms != self.visibility_ms:
             self.visibility_ms = item.visibility_ms

@@ -18,7 +18,7 @@ from message_queue import OutcomeUnknown, blocking
 from message_queue.cli import queues
 from message_queue.cli.main import main
 from message_queue.vendor.nodekit.client import admin_client
-from message_queue.vendor.nodekit.client.errors import MAY_STILL_RUN
+from message_queue.vendor.nodekit.exceptions import MAY_STILL_RUN
 from queue_support.http_calls import get, produce, put
 from queue_support.nodes import queue_cluster
 from testkit.cluster import HoldingRelay, until

@@ -7,7 +7,14 @@ from pathlib import Path
 from secure_store.cli import remote
 from secure_store.cli.common import TOKEN_VARIABLE
 from secure_store.cli.remote import DEFAULT_CERT
-from secure_store.client import Refused, SecureClient, SecureError, Unavailable, Written
+from secure_store.client import (
+    InvalidArgument,
+    Refused,
+    SecureClient,
+    SecureError,
+    Unavailable,
+    Written,
+)
 from secure_store.vendor.nodekit.cli import commands, dev_cluster, layouts, terminal
 from secure_store.vendor.nodekit.config.errors import ConfigError
 
@@ -56,6 +63,8 @@ def exit_on_error() -> Iterator[None]:
     """Turn invalid input or a failed request into an error message and an exit code."""
     try:
         yield
+    except InvalidArgument as e:
+        commands.fail(str(e), 2 if e.is_local else 1)
     except (ConfigError, ValueError) as e:  # ValueError: an argument is not valid UTF-8.
         commands.fail(str(e), 2)
     except Unavailable as e:
@@ -70,9 +79,9 @@ def naming(key: str) -> Iterator[None]:
     try:
         yield
     except Refused as e:
-        max_bytes = e.body.get("max_bytes")
-        limit = f" (the limit is {max_bytes} bytes of JSON)" if max_bytes else ""
-        raise SecureError(f"{key}: {e}{limit}") from None
+        if isinstance(e, InvalidArgument) and e.is_local:
+            raise
+        raise SecureError(f"{key}: {e}") from None
 
 
 def warn(message: str) -> None:

@@ -15,6 +15,8 @@ from secure_store.client.credentials import NewSecretId
 from secure_store.client.errors import (
     Conflict,
     Forbidden,
+    InvalidArgument,
+    Misconfigured,
     NotFound,
     Refused,
     SecureError,
@@ -33,6 +35,8 @@ __all__ = [
     "Conflict",
     "Entry",
     "Forbidden",
+    "InvalidArgument",
+    "Misconfigured",
     "NewSecretId",
     "NewToken",
     "NotFound",

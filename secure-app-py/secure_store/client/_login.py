@@ -21,10 +21,17 @@ from pathlib import Path
 from typing import NamedTuple
 
 from secure_store.client._jwt_file import read_jwt
-from secure_store.client.errors import Refused, SecureError, Unauthenticated, Unavailable
+from secure_store.client.errors import (
+    Refused,
+    SecureError,
+    Unauthenticated,
+    Unavailable,
+    Untrusted,
+)
 from secure_store.client.models import NewToken
 from secure_store.vendor.nodekit.client.credentials import BearerToken, check_token
 from secure_store.vendor.nodekit.client.runtime import forking
+from secure_store.vendor.nodekit.exceptions import MAY_STILL_RUN
 
 log = logging.getLogger(__name__)
 
@@ -43,7 +50,7 @@ _pinned_token: ContextVar[tuple[ClientToken, str | None] | None] = ContextVar("t
 
 def is_failed_login(error: Unavailable) -> bool:
     """Return whether a node has rejected the token, and no node has completed a new login."""
-    return str(error).startswith(_LOGIN_FAILED)
+    return not isinstance(error, Untrusted) and str(error).startswith(_LOGIN_FAILED)
 
 
 class _Attempt(NamedTuple):
@@ -134,7 +141,8 @@ class FileLogin:
                 del self._runners[generation]
         if self.token == token and (error := self._latest.error) is not None:
             if isinstance(error, Unavailable):  # The caller's own request has had no effect.
-                raise Unavailable(f"{_LOGIN_FAILED}: {error}", definite=True) from error
+                reason = str(error).removesuffix(f". {MAY_STILL_RUN}")
+                raise type(error)(f"{_LOGIN_FAILED}: {reason}", definite=True) from error
             body = {"error": _INVALID_TOKEN, "detail": f"{_LOGIN_FAILED}: {error}"}
             raise Unauthenticated(401, body) from error
 

@@ -8,9 +8,9 @@ late copy of that write.
 from collections.abc import Awaitable, Callable, Collection
 
 from secure_store.client._login import ClientToken
-from secure_store.client.errors import Refused, Unavailable
-from secure_store.vendor.nodekit.client.errors import MAY_STILL_RUN
+from secure_store.client.errors import Misconfigured, Refused, Unavailable
 from secure_store.vendor.nodekit.client.unresolved import UnresolvedWrites
+from secure_store.vendor.nodekit.exceptions import MAY_STILL_RUN
 
 # With 401 or 403, the token cannot write. With 422, the write was applied or superseded. With 400,
 # the primary runs 0.8.0, and cannot cancel writes.
@@ -63,7 +63,8 @@ class WriteOrder:
             except (Refused, Unavailable) as error:
                 if not (isinstance(error, Refused) and error.status in _FINAL_STATUSES):
                     reason = str(error).removesuffix(f". {MAY_STILL_RUN}")
-                    raise Unavailable(
+                    error_class = type(error) if isinstance(error, Misconfigured) else Unavailable
+                    raise error_class(
                         f"not sent, because an earlier write could still replace it: {reason}",
                         definite=True,
                     ) from None

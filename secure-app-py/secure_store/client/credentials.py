@@ -9,7 +9,7 @@ from urllib.parse import quote
 import msgspec
 
 from secure_store.client._jwt_file import find_regular_file, read_jwt
-from secure_store.client.errors import Unauthenticated
+from secure_store.client.errors import Unauthenticated, invalid_argument
 from secure_store.client.models import NewToken, Written
 from secure_store.client.response import NodeResponse
 from secure_store.client.session import Session
@@ -120,7 +120,7 @@ class CredentialMethods(ABC):
             TypeError: Both or neither of `jwt_file` and `jwt` were given.
         """
         if (jwt_file is None) == (jwt is None):
-            raise TypeError("pass either jwt_file or jwt")
+            raise invalid_argument("pass either jwt_file or jwt")
 
         async def request_token(text: str | None) -> NewToken:
             return await self._request_token(jwt=text, role=role, mount=mount)
@@ -377,7 +377,7 @@ def to_new_token(response: NodeResponse) -> NewToken:
 
 def _approle_path(name: str) -> str:
     if not name.strip("."):  # Such a name would change the URL's path.
-        raise ValueError(f"expected the name of an AppRole, got {name!r}")
+        raise invalid_argument(f"expected the name of an AppRole, got {name!r}")
     return f"/approles/{quote(name, safe='')}"
 
 

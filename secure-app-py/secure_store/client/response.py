@@ -8,17 +8,24 @@ import msgspec
 from secure_store.client.errors import (
     Conflict,
     Forbidden,
+    InvalidArgument,
     NotFound,
     Refused,
     Unauthenticated,
     Unavailable,
     WrongService,
 )
-from secure_store.vendor.nodekit.client.errors import MAY_STILL_RUN
 from secure_store.vendor.nodekit.client.messages import Response
+from secure_store.vendor.nodekit.exceptions import INVALID_ARGUMENT_STATUSES
 from secure_store.vendor.nodekit.formats.json_codec import decode_raw_fields
 
-_ERROR_CLASSES = {401: Unauthenticated, 403: Forbidden, 404: NotFound, 409: Conflict}
+_ERROR_CLASSES = {
+    401: Unauthenticated,
+    403: Forbidden,
+    404: NotFound,
+    409: Conflict,
+    **dict.fromkeys(INVALID_ARGUMENT_STATUSES, InvalidArgument),
+}
 
 
 class _Fields(dict[str, Any]):
@@ -87,7 +94,7 @@ def raise_for_status(response: Response, *, is_read: bool) -> None:
         # The nodes do not remember a request that has changed nothing, so a delayed attempt is
         # executed again, and may then find the key or the version.
         rejection = error_class(response.status, fields)
-        message = f"one attempt got no response, and another got {rejection}. {MAY_STILL_RUN}"
+        message = f"one attempt got no response, and another got {rejection}"
         raise Unavailable(message, definite=False)
     if is_throttled_token(response):
         error_class = Unauthenticated

@@ -25,6 +25,7 @@ from secure_store.client._watch import Watch
 from secure_store.client.binary import decode_binary, encode_binary
 from secure_store.client.concurrent_reads import read_entries, run_in_tasks
 from secure_store.client.credentials import CredentialMethods, to_new_token
+from secure_store.client.errors import invalid_argument
 from secure_store.client.models import Adopted, Change, Entry, NewToken, Written
 from secure_store.client.response import NodeResponse
 from secure_store.client.session import SERVICE, ClientClosedError, ReadFrom, Session
@@ -103,9 +104,11 @@ class SecureClient(CredentialMethods, AsyncOnly):
             ValueError: An argument or an environment variable is invalid.
         """
         if read_from not in get_args(ReadFrom):
-            raise ValueError(f"read_from must be one of {get_args(ReadFrom)}, got {read_from!r}")
+            raise invalid_argument(
+                f"read_from must be one of {get_args(ReadFrom)}, got {read_from!r}"
+            )
         if tls is not None and trust is not None:
-            raise TypeError("pass either tls or trust, not both")
+            raise invalid_argument("pass either tls or trust, not both")
         if urls is None:
             urls = arguments.read_variable(SERVICE, "url") or arguments.DEFAULT_ADDRESS
         source = _resolve_tls(trust if tls is None else tls)
@@ -424,7 +427,7 @@ class SecureClient(CredentialMethods, AsyncOnly):
         """
         rows = _to_rows(ops, "ops")
         if not rows:  # The nodes would take this for a cancellation.
-            raise ValueError("ops must contain at least one operation")
+            raise invalid_argument("ops must contain at least one operation")
         body = {
             "ops": [_encode_op(op, f"ops[{index}]", exact=exact) for index, op in enumerate(rows)]
         }
@@ -738,7 +741,7 @@ class SecureClient(CredentialMethods, AsyncOnly):
             Refused: The node responded with an error status.
         """
         if not (method.isascii() and method.isalpha() and path.startswith("/")):
-            raise ValueError(
+            raise invalid_argument(
                 f"expected a method and a path that starts with /, got {method} {path}"
             )
         response = await self._session.ask(
@@ -823,7 +826,7 @@ def _resolve_tls(tls: Trust | Tls | None) -> Trust | ssl.SSLContext:
     if isinstance(tls, str | os.PathLike):
         return Trust(ca=os.path.expanduser(tls))
     if not isinstance(tls, Trust | ssl.SSLContext):
-        raise TypeError(
+        raise invalid_argument(
             f"tls must be a Trust, an ssl.SSLContext or the path of a CA file, got {tls!r}"
         )
     return tls
@@ -835,7 +838,9 @@ def parse_node_urls(urls: Urls) -> tuple[str, ...]:
     for url in parsed:
         if not url.startswith("https://"):
             address = url.rpartition("@")[2]
-            raise ValueError(f"the store accepts only TLS: use an https:// URL, not {address!r}")
+            raise invalid_argument(
+                f"the store accepts only TLS: use an https:// URL, not {address!r}"
+            )
     return parsed
 
 
@@ -844,7 +849,7 @@ def _to_rows(items: Iterable[Mapping[str, Any]], name: str) -> Rows:
     try:
         return [dict(item) for item in items]
     except TypeError, ValueError:
-        raise TypeError(f"{name} must be a list of dictionaries") from None
+        raise invalid_argument(f"{name} must be a list of dictionaries") from None
 
 
 def _encode_op(fields: dict[str, Any], name: str, *, exact: bool) -> msgspec.Raw:

@@ -32,9 +32,7 @@ from secure_store.client._login import ClientToken, FileLogin, is_failed_login
 from secure_store.client._write_order import WriteOrder
 from secure_store.client.errors import (
     Refused,
-    SecureError,
     Unavailable,
-    Untrusted,
     WrongService,
 )
 from secure_store.client.models import NewToken
@@ -434,12 +432,7 @@ def _is_foreign_not_found(response: Response) -> bool:
     )
 
 
-def _convert_error(error: errors.NodeError) -> SecureError:
-    if isinstance(error, errors.UntrustedError):
-        return Untrusted(str(error))
-    message = str(error) if error.definite else f"{error}. {errors.MAY_STILL_RUN}"
-    if isinstance(error, errors.MisconfiguredError):
-        # The general advice for a server without TLS does not apply, because every node uses TLS.
-        message = message.replace(". Use an http:// URL", ", so it is not a secure-store node")
-        return WrongService(message, definite=error.definite)
-    return Unavailable(message, definite=error.definite)
+def _convert_error(error: errors.NodeError) -> Unavailable:
+    # The general advice for a server without TLS does not apply, because every node uses TLS.
+    message = str(error).replace(". Use an http:// URL", ", so it is not a secure-store node")
+    return errors.to_unavailable(error, message)

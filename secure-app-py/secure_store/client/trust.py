@@ -17,6 +17,7 @@ from functools import cache, partial
 from pathlib import Path
 from typing import Any
 
+from secure_store.client.errors import InvalidArgument, invalid_argument
 from secure_store.vendor.nodekit.client.arguments import read_variable
 from secure_store.vendor.nodekit.config.reloading import Reloadable
 from secure_store.vendor.nodekit.config.settings import ConfigError
@@ -25,10 +26,6 @@ from secure_store.vendor.nodekit.formats.encoding import TextError, read
 
 MAX_CONTEXTS = 16  # Limit on the cached TLS contexts of a client. Each node URL has its own.
 _PEM = re.compile(f"{ssl.PEM_HEADER}.*?{ssl.PEM_FOOTER}", re.DOTALL)
-
-
-class TrustError(ValueError):
-    """The trust settings are invalid, or a certificate file cannot be read."""
 
 
 @dataclass
@@ -147,7 +144,7 @@ class Trust:
         tls_min: The minimum TLS version.
 
     Raises:
-        TrustError: `ca` is combined with `cert` or `pin`, or a file or fingerprint is invalid.
+        InvalidArgument: `ca` is combined with `cert` or `pin`, or a file or fingerprint is invalid.
     """
 
     def __init__(
@@ -159,7 +156,9 @@ class Trust:
         tls_min: ssl.TLSVersion = ssl.TLSVersion.TLSv1_3,
     ) -> None:
         if ca is not None and (cert or pin):
-            raise TrustError("use either a certificate authority or pinned certificates, not both")
+            raise invalid_argument(
+                "use either a certificate authority or pinned certificates, not both"
+            )
         self._ca = str(ca) if ca is not None else None
         paths = [Path(path) for path in ([cert] if isinstance(cert, str | Path) else cert)]
         self._certificates = [der for path in paths for der in _read_certificates(path)]
@@ -204,14 +203,14 @@ class Trust:
             else:
                 context.load_default_certs()
         except (ssl.SSLError, OSError) as e:
-            raise TrustError(f"{self._ca or 'certificate'}: {e}") from None
+            raise invalid_argument(f"{self._ca or 'certificate'}: {e}") from None
         return context
 
     def _paths(self) -> list[Path]:
         return self._certificate_paths if self._ca_path is None else [self._ca_path]
 
     def _reload(self) -> None:
-        """Read the pinned certificates again, or raise `TrustError` and keep the previous ones."""
+        """Reload the pinned certificates, or raise `InvalidArgument` and keep the old ones."""
         paths = self._certificate_paths
         if all(path.is_file() for path in paths):  # A temporary file or a pipe may be gone by now.
             self._certificates = [der for path in paths for der in _read_certificates(path)]
@@ -225,7 +224,7 @@ class ContextCache:
         try:
             self._contexts = Reloadable("trusted certificates", trust._paths(), self._load)
         except ConfigError as e:
-            raise TrustError(str(e)) from None
+            raise invalid_argument(str(e)) from None
 
     def get(self, url: str) -> ssl.SSLContext:
         """Return the context for a new connection to a node."""
@@ -236,7 +235,7 @@ class ContextCache:
                 if len(contexts) >= MAX_CONTEXTS:  # Bound the cache if addresses keep changing.
                     return contexts[""]
                 contexts[url] = self._trust.context()
-            except TrustError:  # `poll` has logged that the CA file is currently unusable.
+            except InvalidArgument:  # `poll` has logged that the CA file is currently unusable.
                 return contexts[""]
         return contexts[url]
 
@@ -245,7 +244,7 @@ class ContextCache:
         try:
             self._trust._reload()
             return {"": self._trust.context()}
-        except TrustError as e:
+        except InvalidArgument as e:
             raise ConfigError(str(e)) from None
 
 
@@ -253,7 +252,7 @@ def trust_from_environment() -> Trust | None:
     """Return the settings in `SECURE_STORE_CERT` or `SECURE_STORE_CA`, or None if neither is set.
 
     Raises:
-        TrustError: Both variables are set, or a file is invalid.
+        InvalidArgument: Both variables are set, or a file is invalid.
     """
     ca, certificates = (read_variable("secure_store", name) for name in ("ca", "cert"))
     if ca is None and certificates is None:
@@ -267,11 +266,11 @@ def _read_certificates(path: Path) -> list[bytes]:
     try:
         text = read(path)
     except (OSError, TextError) as e:
-        raise TrustError(f"certificate {path}: {getattr(e, 'strerror', None) or e}") from None
+        raise invalid_argument(f"certificate {path}: {getattr(e, 'strerror', None) or e}") from None
     with suppress(ValueError):
         if certificates := [ssl.PEM_cert_to_DER_cert(pem) for pem in _PEM.findall(text)]:
             return certificates
-    raise TrustError(f"certificate {path}: not a PEM certificate")
+    raise invalid_argument(f"certificate {path}: not a PEM certificate")
 
 
 def _parse_fingerprint(text: str) -> bytes:
@@ -280,5 +279,5 @@ def _parse_fingerprint(text: str) -> bytes:
     except ValueError:
         digest = b""
     if len(digest) != 32:
-        raise TrustError("a pin must be the SHA-256 of a certificate: 64 hex digits")
+        raise invalid_argument("a pin must be the SHA-256 of a certificate: 64 hex digits")
     return digest

@@ -5,7 +5,6 @@ from typing import Any
 
 import click
 
-from lock_manager.cli.program import describe_rejection
 from lock_manager.vendor.nodekit.cli import commands
 from lock_manager.vendor.nodekit.cli.members.adapter import (
     Adapter,
@@ -97,7 +96,7 @@ class LockMembers(Adapter):
         try:
             return dict(await self.request("POST", "/admin/members", body=body))
         except RejectedError as error:
-            commands.fail(f"request rejected: {describe_rejection(error)}", 1)
+            commands.fail(f"request rejected: {error}", 1)
 
     async def remove(self, members: Sequence[Member], *, is_lost: bool) -> Sequence[Member]:
         """Remove one member. A disconnected one goes first, which preserves the majority."""
@@ -112,10 +111,6 @@ class LockMembers(Adapter):
             error.body.get("reason") in _TRANSIENT_REASONS
             or error.body.get("error") == "Not a member"
         )
-
-    def describe_rejection(self, error: RejectedError) -> str:
-        """Include the fields that name the cause."""
-        return describe_rejection(error)
 
 
 def _describe(peer: dict[str, Any], status: dict[str, Any] | None) -> Member:

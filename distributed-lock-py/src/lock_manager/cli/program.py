@@ -55,26 +55,10 @@ class Connection(NamedTuple):
 
         `options` are passed to `admin_client.request`.
         """
-
-        async def send() -> Any:
-            tls = commands.tls_context()
-            try:
-                return await admin_client.request(
-                    self.urls, method, path, token=self.token, tls=tls, **options
-                )
-            except admin_client.RejectedError as error:
-                commands.fail(f"request rejected: {describe_rejection(error)}", 1)
-
-        return commands.run_or_exit(send())
-
-
-def describe_rejection(error: admin_client.RejectedError) -> str:
-    """Describe an error response, including the fields that name its subject or its cause."""
-    subjects = [error.body.get(field) for field in ("id", "target", "client_id", "reason")]
-    text = ", ".join(
-        str(subject) for subject in (*subjects, *error.body.get("nodes", ())) if subject
-    )
-    return f"{error} ({text})" if text else str(error)
+        request = admin_client.request(
+            self.urls, method, path, token=self.token, tls=commands.tls_context(), **options
+        )
+        return commands.run_or_exit(request)
 
 
 def fail_with(action: str, error: LockError) -> NoReturn:

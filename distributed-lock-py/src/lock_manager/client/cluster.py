@@ -11,7 +11,6 @@ from typing import Any
 
 import msgspec
 
-from lock_manager.client.errors import Misconfigured, Unavailable, Untrusted, WrongService
 from lock_manager.vendor.nodekit.client import errors, review
 from lock_manager.vendor.nodekit.client.failover import Limits, limits_for
 from lock_manager.vendor.nodekit.client.group import NodeGroup
@@ -32,11 +31,6 @@ DISCOVERY_TIMEOUT_S = 3.0
 # If a failover restarts a shorter wait, the client lets the new leader finish it.
 MIN_ENFORCED_WAIT_S = 2.0
 _LANES = {"/acquire": Lane.CALL, "/keepalive": Lane.RENEWAL}
-_ERROR_CLASSES: dict[type[errors.NodeError], type[Misconfigured]] = {
-    errors.UntrustedError: Untrusted,
-    errors.WrongServiceError: WrongService,
-    errors.MisconfiguredError: Misconfigured,
-}
 
 
 class Reply(msgspec.Struct, frozen=True):
@@ -45,6 +39,7 @@ class Reply(msgspec.Struct, frozen=True):
     status: int
     body: dict[str, Any]
     sent_s: float  # When the request was sent, on the clock that measures leases.
+    definite: bool = True  # False if another attempt of the request may have taken effect.
 
 
 class Cluster(NodeGroup):
@@ -131,16 +126,13 @@ class Cluster(NodeGroup):
             response = await self.send(request, limits)
         except errors.WaitElapsedError:
             raise
+        except errors.MisconfiguredError as error:
+            raise errors.to_unavailable(error) from None
         except errors.NodeError as error:
-            if (error_class := _ERROR_CLASSES.get(type(error))) is not None:
-                raise error_class(str(error), definite=error.definite) from None
             path = request.target.partition("?")[0]
-            message = f"no node responded to {path} ({error})"
-            if not error.definite:
-                message += f". {errors.MAY_STILL_RUN}"
-            raise Unavailable(message, definite=error.definite) from None
+            raise errors.to_unavailable(error, f"no node responded to {path} ({error})") from None
         self.has_responded = True
-        return Reply(response.status, response.fields(), response.sent_s)
+        return Reply(response.status, response.fields(), response.sent_s, response.definite)
 
     def start_discovery(self) -> None:
         """Update the list of nodes without waiting for the result."""

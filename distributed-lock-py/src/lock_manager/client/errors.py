@@ -2,11 +2,40 @@
 
 from typing import Any, Never
 
-from lock_manager.vendor.nodekit.client.errors import PicklableError
+from lock_manager.vendor.nodekit.exceptions import (
+    ClientError,
+    InvalidArgument,
+    Misconfigured,
+    Refused,
+    Unavailable,
+    Untrusted,
+    WrongService,
+    adopt_family,
+    invalid_argument,
+    refusal,
+)
 
+__all__ = [
+    "AmbiguousHold",
+    "DeadlockDetected",
+    "InvalidArgument",
+    "LeaseLost",
+    "LockError",
+    "LockHeld",
+    "LockTimeout",
+    "Misconfigured",
+    "NestedLock",
+    "Refused",
+    "Unavailable",
+    "Untrusted",
+    "WrongService",
+    "invalid_argument",
+    "refusal",
+]
 
-class LockError(PicklableError):
-    """Base class of all errors raised by the lock client."""
+LockError = ClientError
+"""Base class of all errors raised by the lock client."""
+adopt_family(__name__, "LockError")
 
 
 class LockHeld(LockError):
@@ -75,66 +104,20 @@ class LeaseLost(LockError):
     """The client lost a lock that it had not released."""
 
 
-class Refused(LockError):
-    """The server rejected the request as invalid or not permitted.
-
-    Attributes:
-        status: The HTTP status code.
-        body: The decoded JSON body of the response.
-    """
-
-    def __init__(self, status: int, body: dict[str, Any]) -> None:
-        parts = (status, body.get("error", "refused"), body.get("field"), body.get("detail"))
-        super().__init__(": ".join(str(part) for part in parts if part))
-        self.status = status
-        self.body = body
-
-
-class InvalidArgument(Refused, TypeError, ValueError):
-    """An argument is invalid. The client raises this error without contacting the cluster."""
-
-    def __init__(self, field: str, detail: str) -> None:
-        super().__init__(400, {"error": "Invalid field", "field": field, "detail": detail})
-        self.args = (f"{field}: {detail}",)
-
-
-class Unavailable(LockError):
-    """No node gave a final response in time.
-
-    Attributes:
-        definite: Whether the request is known to have had no effect. If this is false, it may still
-            take effect.
-    """
-
-    def __init__(self, message: str, *, definite: bool) -> None:
-        super().__init__(message)
-        self.definite = definite
-
-
-class Misconfigured(Unavailable):
-    """The client's settings do not match the server, so a retry cannot succeed."""
-
-
-class Untrusted(Misconfigured):
-    """The server's certificate could not be verified. The request and token were not sent."""
-
-
-class WrongService(Misconfigured):
-    """The server at the URL is not a lock manager node."""
-
-
 def lease_lost(names: tuple[str, ...]) -> LeaseLost:
     """Return the error for locks that were lost."""
     return LeaseLost(f"lost the lease on {', '.join(names)}")
 
 
-def release_refused(names: list[str], status: int, body: dict[str, Any]) -> Refused:
+def release_refused(
+    names: list[str], status: int, body: dict[str, Any], *, definite: bool
+) -> Refused:
     """Return the error for locks whose release the cluster has rejected."""
     detail = (
         f"could not release {', '.join(names)}, which stays held until its lease, if any, expires. "
         "Release it with `lock-manager release`"
     )
-    return Refused(status, body | {"detail": detail})
+    return Refused(status, body | {"detail": detail}, definite=definite)
 
 
 def client_closed() -> RuntimeError:
@@ -156,7 +139,7 @@ def is_busy(error: LockError) -> bool:
     return isinstance(error, LockHeld | LockTimeout) and not isinstance(error, NestedLock)
 
 
-def raise_for_response(status: int, body: dict[str, Any]) -> Never:
+def raise_for_response(status: int, body: dict[str, Any], *, definite: bool = True) -> Never:
     """Raise the exception that corresponds to an error response."""
     match body.get("status"):
         case "held":
@@ -169,4 +152,4 @@ def raise_for_response(status: int, body: dict[str, Any]) -> Never:
         case "lost" if "locks" not in body:
             raise lease_lost(tuple(body.get("lost", ())))
         case _:
-            raise Refused(status, body)
+            raise refusal(status, body, definite=definite)

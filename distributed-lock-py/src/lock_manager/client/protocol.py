@@ -184,7 +184,7 @@ class LockProtocol:
                 acquisition.client_id = derive_client_id(acquisition.client_id)
                 acquisition.holds_other_locks = True
             elif status != "timeout" or remaining_ms <= limit_ms:
-                raise_for_response(reply.status, reply.body)
+                raise_for_response(reply.status, reply.body, definite=reply.definite)
             # Do not let the remaining wait drop to 0, which would turn LockTimeout into LockHeld.
             remaining_ms = max(1, (deadline_s - self._now()) * 1000)
 
@@ -259,7 +259,7 @@ class LockProtocol:
         body = {"client_id": leases[0].owner, "fencing_tokens": tokens}
         reply = await self.cluster.post("/keepalive", body, timeout_s=timeout_s)
         if reply.status not in (200, 409):
-            raise_for_response(reply.status, reply.body)
+            raise_for_response(reply.status, reply.body, definite=reply.definite)
         lost_names = set(reply.body.get("lost", ()))
         for lease in leases:
             if lost_names.intersection(lease.tokens):
@@ -317,7 +317,9 @@ class LockProtocol:
             held_count += reply.status != 409
             if reply.status not in _RELEASED_STATUSES:
                 unreleased_names.append(name)
-                lease.release_error = release_refused(unreleased_names, reply.status, reply.body)
+                lease.release_error = release_refused(
+                    unreleased_names, reply.status, reply.body, definite=reply.definite
+                )
         return held_count
 
     async def _release_remaining(

@@ -6,7 +6,7 @@ from typing import Any
 
 import msgspec
 
-from lock_manager.client.errors import InvalidArgument
+from lock_manager.client.errors import invalid_argument
 from lock_manager.vendor.nodekit.client.arguments import (
     Duration,
     merge_milliseconds,
@@ -125,12 +125,12 @@ def build_options(
         if min_hold is not None and (min_hold_ms := to_milliseconds(min_hold, name)):
             fields["min_hold_ms"] = min_hold_ms
     except (TypeError, ValueError) as error:
-        raise InvalidArgument(f"{name}_ms", str(error)) from None
+        raise invalid_argument(str(error), field=f"{name}_ms") from None
     if lease_ms is not None:
         fields["ttl_ms"] = lease_ms
     if value is not None:
         if type(value) is not str:  # `leader` would not return a subclass, such as an enum.
-            raise InvalidArgument("value", f"expected a plain string, got {value!r}")
+            raise invalid_argument(f"expected a plain string, got {value!r}", field="value")
         fields["value"] = _check_text(value, "value", MAX_VALUE_BYTES)
     return Options(
         total_wait_ms, has_explicit_wait, lease_ms, reentrant, fields, wait_ms is STANDBY_WAIT_MS
@@ -142,14 +142,14 @@ def acquire_wait_ms(spec: LockSpec, blocking: bool, timeout: Duration | None) ->
     has_timeout = timeout is not None and timeout != -1
     if not blocking:
         if has_timeout:
-            raise InvalidArgument("timeout", "cannot be given for a non-blocking call")
+            raise invalid_argument("cannot be given for a non-blocking call", field="timeout")
         return 0
     if timeout is None or not has_timeout:
         return spec.options.wait_ms if spec.options.has_explicit_wait else None
     try:
         return None if timeout == math.inf else to_milliseconds(timeout, "timeout")
     except (TypeError, ValueError) as error:
-        raise InvalidArgument("timeout", str(error)) from None
+        raise invalid_argument(str(error), field="timeout") from None
 
 
 def single_lock(name: object, item: Mapping[str, Any], options: Options) -> LockSpec:
@@ -164,17 +164,17 @@ def single_lock(name: object, item: Mapping[str, Any], options: Options) -> Lock
 def several_locks(asks: object, options: Options) -> LockSpec:
     """Describe locks that are acquired together. Each is a name, or a mapping of fields."""
     if isinstance(asks, str | bytes | Mapping) or not isinstance(asks, Iterable):
-        raise InvalidArgument("locks", f"expected a list of locks, got {asks!r}")
+        raise invalid_argument(f"expected a list of locks, got {asks!r}", field="locks")
     items = [dict(ask) if isinstance(ask, Mapping) else {"lock_name": ask} for ask in asks]
     for item in items:
         item["lock_name"] = check_name(item.get("lock_name"))
     try:
         msgspec.json.encode(items)
     except (TypeError, ValueError) as error:
-        raise InvalidArgument("locks", f"cannot be encoded as JSON: {error}") from None
+        raise invalid_argument(f"cannot be encoded as JSON: {error}", field="locks") from None
     types = {item["lock_name"]: _check_type(item) for item in items}
     if not items or len(types) < len(items):
-        raise InvalidArgument("locks", "must list at least one lock, and no lock twice")
+        raise invalid_argument("must list at least one lock, and no lock twice", field="locks")
     return LockSpec(tuple(sorted(types)), types, {"locks": items, **options.fields}, options)
 
 
@@ -191,23 +191,23 @@ def check_name(name: object, field: str = "lock_name") -> str:
 
 def _check_text(text: object, field: str, max_bytes: int) -> str:
     if not isinstance(text, str):
-        raise InvalidArgument(field, f"expected a string, got {text!r}")
+        raise invalid_argument(f"expected a string, got {text!r}", field=field)
     try:
         size = len(text.encode())
     except UnicodeEncodeError:
-        raise InvalidArgument(field, f"{text!r} is not valid Unicode") from None
+        raise invalid_argument(f"{text!r} is not valid Unicode", field=field) from None
     if not 0 < size <= max_bytes:
-        raise InvalidArgument(field, f"must have 1 to {max_bytes} bytes, but has {size}")
+        raise invalid_argument(f"must have 1 to {max_bytes} bytes, but has {size}", field=field)
     return text
 
 
 def _check_type(item: Mapping[str, Any]) -> str:
     lock_type = item.get("lock_type", "exclusive")
     if lock_type not in LOCK_TYPES:
-        raise InvalidArgument(
-            "lock_type", f"expected 'exclusive', 'shared' or 'semaphore', got {lock_type!r}"
+        raise invalid_argument(
+            f"expected 'exclusive', 'shared' or 'semaphore', got {lock_type!r}", field="lock_type"
         )
     for field in ("permits", "limit"):
         if item.get(field) is not None and not isinstance(item[field], int):
-            raise InvalidArgument(field, f"expected an integer, got {item[field]!r}")
+            raise invalid_argument(f"expected an integer, got {item[field]!r}", field=field)
     return str(LOCK_TYPES[LOCK_TYPES.index(lock_type)])

@@ -19,6 +19,7 @@ from secure_store import blocking
 from secure_store.client import (
     Conflict,
     Forbidden,
+    InvalidArgument,
     NotFound,
     Refused,
     SecureClient,
@@ -28,7 +29,7 @@ from secure_store.client import (
     Untrusted,
     WrongService,
 )
-from secure_store.client.trust import Trust, TrustError
+from secure_store.client.trust import Trust
 from secure_store.transport.tls import make_certificate
 
 TRUST_NOTHING = Trust(pin=["00" * 32])
@@ -244,7 +245,7 @@ async def test_trust_by_certificate_fingerprint_or_ca(tmp_path: Path) -> None:
             {"ca": tmp_path / "not.pem"},
             {"ca": node.cert, "pin": [pin]},
         ):
-            with pytest.raises(TrustError):
+            with pytest.raises(InvalidArgument):
                 Trust(**invalid_arguments)
 
 

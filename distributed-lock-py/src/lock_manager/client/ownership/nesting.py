@@ -10,7 +10,7 @@ from collections.abc import Hashable
 from typing import Any, cast
 
 from lock_manager.client.claims import CallerClaim
-from lock_manager.client.errors import InvalidArgument, LockHeld, NestedLock
+from lock_manager.client.errors import LockHeld, NestedLock, invalid_argument
 from lock_manager.client.ownership import contexts
 from lock_manager.client.ownership.holds import MAX_VISITED_HOLDS, AnyHold, select_owned
 from lock_manager.client.ownership.owners import Caller
@@ -133,7 +133,7 @@ class ClientHolds:
             if may_share and _is_sole_user(claim, own_holds):
                 if (field := spec.option_beyond(claim.spec)) is not None:
                     detail = "must also be given where the lock is first acquired"
-                    raise InvalidArgument(field, detail)
+                    raise invalid_argument(detail, field=field)
                 return claim
             if claim.is_block and (name := claim.spec.conflict_with(spec)) is not None:
                 raise LockHeld([]) if wait_ms == 0 else NestedLock(name, claim.client_id)

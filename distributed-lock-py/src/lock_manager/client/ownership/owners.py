@@ -14,7 +14,7 @@ from itertools import count
 from types import FrameType, FunctionType, MethodType
 from typing import Any, cast
 
-from lock_manager.client.errors import InvalidArgument
+from lock_manager.client.errors import invalid_argument
 from lock_manager.client.ownership import tasks
 from lock_manager.client.ownership.scopes import Scope, Stack, is_generator, read_stack
 
@@ -53,7 +53,7 @@ def check_owner(owner: Hashable) -> None:
     try:
         hash(owner)
     except TypeError:
-        raise InvalidArgument("owner", f"expected a hashable value, got {owner!r}") from None
+        raise invalid_argument(f"expected a hashable value, got {owner!r}", field="owner") from None
 
 
 class Lookup:
