@@ -83,7 +83,7 @@ class CommandResponder:
     Unlike a future, it responds in the same event loop iteration in which the reply is known.
     """
 
-    __slots__ = ("_pending", "_request", "_router", "_service", "_waiter_limit")
+    __slots__ = ("_command", "_pending", "_request", "_router", "_service", "_waiter_limit")
 
     def __init__(
         self,
@@ -100,6 +100,7 @@ class CommandResponder:
 
     def submit(self, command: Command) -> None:
         """Submit the command. Raise `NotLeaderError` or `ApiError` if it is not accepted."""
+        self._command = command
         self._pending = self._service.submit(command, self)
         self._request.on_disconnect = self._on_disconnect
         if self._waiter_limit is not None:
@@ -122,7 +123,7 @@ class CommandResponder:
             # A callback that refers to this object would keep the request in a reference cycle.
             request.on_disconnect = partial(self._service.abandon, pending)
         try:
-            body = msgspec.json.encode(response_body(reply))
+            body = msgspec.json.encode(response_body(self._command, reply))
         except ApiError as error:
             request.reject(error)
             return

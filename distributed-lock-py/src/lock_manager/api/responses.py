@@ -14,6 +14,7 @@ from lock_manager.api.response_schemas import (
     ReleaseResult,
     WithdrawResult,
 )
+from lock_manager.core.locks.commands import Acquire, Command
 from lock_manager.core.locks.dedup import MAX_CACHED_REPLIES, MAX_SESSIONS
 from lock_manager.core.locks.replies import (
     Acquired,
@@ -43,8 +44,8 @@ from lock_manager.core.locks.replies import (
 from lock_manager.vendor.nodekit.http.errors import ApiError
 
 
-def response_body(reply: Reply) -> msgspec.Struct | dict[str, object]:
-    """Return the JSON body for a successful reply, or raise `ApiError` for any other."""
+def response_body(command: Command, reply: Reply) -> msgspec.Struct | dict[str, object]:
+    """Return the JSON body for a command's successful reply, or raise `ApiError` for any other."""
     match reply:
         case Acquired():
             return _acquired_body(reply)
@@ -75,6 +76,7 @@ def response_body(reply: Reply) -> msgspec.Struct | dict[str, object]:
                 status="kind",
                 lock_name=lock_name,
                 limit=limit,
+                detail=_describe_kind_mismatch(command, reply),
             )
         case AlreadyWaiting(lock_name):
             raise ApiError(
@@ -135,6 +137,24 @@ def awaiting_restore_error(raise_tokens_command: str) -> ApiError:
         definite=True,
         detail=f"Restore a backup, or run {raise_tokens_command} if there is none.",
     )
+
+
+def _describe_kind_mismatch(command: Command, reply: KindMismatch) -> str:
+    """Name the kind in force and the requested one. The reply is stored, and has only the first."""
+    requests = command.lock_requests if isinstance(command, Acquire) else ()
+    requested = "".join(
+        f", but was requested as {_describe_kind(request.limit)}"
+        for request in requests
+        if request.lock_name == reply.lock_name
+    )
+    return (
+        f"{reply.lock_name} is {_describe_kind(reply.limit)}{requested}. "
+        "That can change only while it has no holders or waiters"
+    )
+
+
+def _describe_kind(limit: int) -> str:
+    return f"a semaphore with limit {limit}" if limit else "an exclusive or shared lock"
 
 
 def _acquired_body(reply: Acquired) -> AcquiredLock | AcquiredLocks:

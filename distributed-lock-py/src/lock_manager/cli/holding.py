@@ -21,7 +21,6 @@ from lock_manager.client import (
     LockHandle,
     LockHeld,
     LockTimeout,
-    Refused,
 )
 from lock_manager.vendor.nodekit.cli import commands, subprocesses, terminal
 from lock_manager.vendor.nodekit.system.tasks import start_restarting
@@ -166,11 +165,6 @@ def hold_and_exit(
             EXIT_LOCK_LOST,
         )
     except LockError as error:
-        if isinstance(error, Refused) and error.body.get("status") == "kind":
-            limit = error.body["limit"]
-            commands.fail(
-                f"{name} is in use {f'with --limit {limit}' if limit else 'without --limit'}", 1
-            )
         fail_with(f"{action} {name!r}", error)
     subprocesses.exit_with(exit_code)
 

@@ -45,8 +45,8 @@ class LockHeld(LockError):
         holders: The current holders, as listed in the HTTP response.
     """
 
-    def __init__(self, holders: list[dict[str, Any]]) -> None:
-        super().__init__("the lock is held")
+    def __init__(self, holders: list[dict[str, Any]], name: str = "the lock") -> None:
+        super().__init__(f"{name} is held")
         self.holders = holders
 
 
@@ -141,11 +141,12 @@ def is_busy(error: LockError) -> bool:
 
 def raise_for_response(status: int, body: dict[str, Any], *, definite: bool = True) -> Never:
     """Raise the exception that corresponds to an error response."""
+    name = body.get("lock_name") or "the lock"
     match body.get("status"):
         case "held":
-            raise LockHeld(body.get("holders", []))
+            raise LockHeld(body.get("holders", []), name)
         case "timeout":
-            raise LockTimeout("timed out waiting for the lock")
+            raise LockTimeout(f"timed out waiting for {name}")
         case "deadlock":
             raise DeadlockDetected(body.get("cycle", []))
         # A keepalive response, which has "locks", is handled by the caller instead.

@@ -166,7 +166,8 @@ class LockProtocol:
                 reply = await self._send_acquire(acquisition, int(min(remaining_ms, limit_ms)))
             except WaitElapsedError:
                 if remaining_ms <= limit_ms:
-                    raise LockTimeout("timed out waiting for the lock") from None
+                    names = ", ".join(acquisition.spec.names)
+                    raise LockTimeout(f"timed out waiting for {names}") from None
                 await self.clean_up(acquisition)
                 remaining_ms = max(1, (deadline_s - self._now()) * 1000)
                 continue

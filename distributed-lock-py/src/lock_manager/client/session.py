@@ -210,7 +210,7 @@ class Session:
             )
         except TimeoutError:
             if not wait_ms:
-                raise LockHeld([]) from None
+                raise LockHeld([], ", ".join(names)) from None
             raise LockTimeout(f"another task of this client holds {', '.join(names)}") from None
         # Do not let the remaining wait drop to 0, which would turn LockTimeout into LockHeld.
         return wait_ms and max(1, round(remaining_s * 1000))

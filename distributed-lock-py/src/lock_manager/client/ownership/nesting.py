@@ -136,7 +136,7 @@ class ClientHolds:
                     raise invalid_argument(detail, field=field)
                 return claim
             if claim.is_block and (name := claim.spec.conflict_with(spec)) is not None:
-                raise LockHeld([]) if wait_ms == 0 else NestedLock(name, claim.client_id)
+                raise LockHeld([], name) if wait_ms == 0 else NestedLock(name, claim.client_id)
         return None
 
     def find_all_holding(self, caller: Caller, spec: LockSpec) -> Holding | None:
