@@ -63,7 +63,7 @@ class CacheOperations(ABC):
     """The reads and writes of a cache.
 
     Every method can raise `CacheUnavailable` if the cluster cannot serve a key in time, and
-    `TypeError` or `ValueError` for an invalid argument. Methods that return values raise
+    `InvalidArgument` for an invalid argument. Methods that return values raise
     `UnreadableValue` if a value cannot be decoded.
     """
 

@@ -54,8 +54,7 @@ class PickleSerializer:
         fallback_secrets: Earlier secrets, which are still accepted for reading.
 
     Raises:
-        TypeError: A secret is neither a string nor bytes.
-        ValueError: A secret is empty.
+        InvalidArgument: A secret is empty, or is neither a string nor bytes.
     """
 
     def __init__(

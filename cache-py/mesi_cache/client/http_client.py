@@ -56,8 +56,8 @@ class CacheClient(CacheOperations, Memoizer, AsyncOnly):
     nodes first. If that is impossible, the later write raises `CacheUnavailable` and is not sent.
 
     Every method can raise `CacheUnavailable` if no node can serve the request, `Untrusted` or
-    `WrongService` if the settings do not match the server, `CacheError` if the token lacks the
-    permission, and `TypeError` or `ValueError` for an invalid key or value.
+    `WrongService` if the settings do not match the server, `Refused` if the token lacks the
+    permission, `InvalidArgument` for an invalid argument, and `TypeError` for an unsupported value.
 
     With `capacity`, the client keeps a *near cache*, whose copies serve `get`, `get_many`, `entry`,
     `ttl` and memoized functions. Each hit returns a new object, which the caller may modify. Under
@@ -105,8 +105,7 @@ class CacheClient(CacheOperations, Memoizer, AsyncOnly):
                 copy needs no request, and never returns a stale value. The default of 0 keeps none.
 
         Raises:
-            TypeError: An argument has the wrong type.
-            ValueError: An argument or environment variable is invalid.
+            InvalidArgument: An argument or environment variable is invalid.
         """
         super().__init__(serializer, miss_on_outage=miss_on_outage)
         self._cluster = Cluster(

@@ -65,7 +65,7 @@ class CacheNode(MemberOperations, Memoizer, AsyncOnly):
     serializer. Every read returns a new copy.
 
     Every method that accesses a key can raise `CacheUnavailable`, within 5 s, if the key's home
-    does not respond. An invalid key or value raises `TypeError` or `ValueError`.
+    does not respond. An invalid argument raises `InvalidArgument`.
 
     Processes that share a list of addresses each claim a free one, and share the work of serving
     the unclaimed ones. During a reload, such as gunicorn's SIGHUP, new workers and their requests

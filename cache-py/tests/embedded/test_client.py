@@ -16,6 +16,7 @@ from mesi_cache import (
     Entry,
     KeyReused,
     NotAnInteger,
+    Refused,
     VersionMismatch,
 )
 from mesi_cache.cli import main
@@ -64,7 +65,7 @@ async def test_read_token_cannot_write(tmp_path: Path, monkeypatch: pytest.Monke
         assert await cache.get("k") is None
         with pytest.raises(CacheError) as caught:
             await cache.set("k", 1)
-        assert type(caught.value) is CacheError
+        assert (type(caught.value), caught.value.status) == (Refused, 403)
 
 
 async def test_cli_preserves_number_formatting(tmp_path: Path) -> None:

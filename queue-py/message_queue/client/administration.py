@@ -116,8 +116,8 @@ class Administration(ABC):
             OutcomeUnknown: The request may have taken effect, or may still run after later calls.
                 The same holds for a canceled call, which logs a warning.
             QueueError: The request failed for another reason, and had no effect.
-            TypeError: A setting does not exist, or a duration has the wrong type.
-            ValueError: The name is empty, or a duration is negative or not finite.
+            TypeError: A setting does not exist.
+            InvalidArgument: The name or a setting is invalid.
         """
         changes = _encode_settings(visibility, max_deliveries, dead_letter, retention, max_length)
         return await self._store_settings(queue, changes)
@@ -227,8 +227,7 @@ class Administration(ABC):
             OutcomeUnknown: The request may have taken effect, or may still run after later calls.
                 The same holds for a canceled call, which logs a warning.
             QueueError: The request failed for another reason. Messages may remain.
-            TypeError: `id` is not a string.
-            ValueError: `id` is not a message ID.
+            InvalidArgument: `id` is not a message ID.
         """
         suffix = "" if id is UNSET else f"/{check_message_id(id)}"
         return int(
@@ -276,8 +275,7 @@ class Administration(ABC):
                 is in progress (409).
             OutcomeUnknown: The redrive may have started, or may still start after later calls.
             QueueError: The request failed for another reason, and had no effect.
-            TypeError: `id` is not a string, or is combined with `max`.
-            ValueError: `id` is not a message ID.
+            InvalidArgument: `id` is not a message ID, or is combined with `max`.
         """
         if id is not UNSET and max is not None:
             raise invalid_argument("pass either id or max, not both")
@@ -482,7 +480,7 @@ async def find_queue(client: Administration, name: str) -> QueueInfo | None:
 
 
 def check_message_id(text: str) -> str:
-    """Return `text` if it is a message ID, or raise `TypeError` or `ValueError`.
+    """Return `text` if it is a message ID, or raise `InvalidArgument`.
 
     In a URL, a malformed ID such as "" or ".." could address the whole queue.
     """

@@ -115,8 +115,7 @@ class QueueClient(Administration, AsyncOnly):
                 right `send`, and consuming `receive`. The default is `$MESSAGE_QUEUE_TOKEN`.
 
         Raises:
-            TypeError: An argument has the wrong type.
-            ValueError: An argument is invalid, or the CA file cannot be read.
+            InvalidArgument: An argument is invalid, or the CA file cannot be read.
         """
         self._settings = read_settings("message_queue", urls, token, tls)
         self._timeout_s = to_seconds(DEFAULT_TIMEOUT_S if timeout is None else timeout, "timeout")
@@ -270,7 +269,7 @@ class QueueClient(Administration, AsyncOnly):
             Unavailable: No node could be reached before the timeout.
             OutcomeUnknown: The message may have been stored, or may still be stored later.
             TypeError: An argument has a type that JSON cannot represent.
-            ValueError: An argument has a value that JSON cannot represent.
+            InvalidArgument: An argument is invalid or too large.
         """
         item = message_options(headers, delay, delay_ms, priority, ttl, ttl_ms, group_id)
         item["op"], item["queue"] = "produce", check_name(queue, "queue")
@@ -425,8 +424,7 @@ class QueueClient(Administration, AsyncOnly):
             WrongService: The URLs do not lead to the message queue.
             Unavailable: With `idle`, no node could confirm that the queue is empty before the
                 client's timeout.
-            TypeError: msgspec cannot decode `type`.
-            ValueError: `prefetch`, `visibility`, `retry_delay` or `idle` is out of range.
+            InvalidArgument: An option is out of range, or msgspec cannot decode `type`.
         """
         decode = create_decoder(type)
         subscription = self._subscribe(

@@ -15,6 +15,7 @@ from click.testing import CliRunner
 from message_queue import blocking
 from message_queue.cli import main
 from message_queue.client import (
+    InvalidArgument,
     LeaseLost,
     Message,
     MessageId,
@@ -142,7 +143,12 @@ async def test_combined_produces_have_their_own_results(cluster: Cluster, q: Que
         q.produce("combined", "no room"),
         return_exceptions=True,
     )
-    assert [type(outcome) for outcome in outcomes] == [MessageId, Refused, MessageId, Refused]
+    assert [type(outcome) for outcome in outcomes] == [
+        MessageId,
+        InvalidArgument,
+        MessageId,
+        Refused,
+    ]
     assert (outcomes[1].status, outcomes[3].status) == (400, 429)
     async with cluster.client(0) as client:
         reply = await client.get("/queues/combined/peek?max=9")

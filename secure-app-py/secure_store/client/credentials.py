@@ -117,7 +117,7 @@ class CredentialMethods(ABC):
             Refused: The mount or the role does not exist.
             OSError: The file cannot be read.
             ValueError: `jwt_file` is a JWT, or names a file that does not contain text.
-            TypeError: Both or neither of `jwt_file` and `jwt` were given.
+            InvalidArgument: Both or neither of `jwt_file` and `jwt` were given.
         """
         if (jwt_file is None) == (jwt is None):
             raise invalid_argument("pass either jwt_file or jwt")

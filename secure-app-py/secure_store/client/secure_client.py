@@ -100,8 +100,7 @@ class SecureClient(CredentialMethods, AsyncOnly):
                 the new one yet. With `"any"`, the replica may always serve them.
 
         Raises:
-            TypeError: An argument has the wrong type.
-            ValueError: An argument or an environment variable is invalid.
+            InvalidArgument: An argument or an environment variable is invalid.
         """
         if read_from not in get_args(ReadFrom):
             raise invalid_argument(
@@ -281,7 +280,7 @@ class SecureClient(CredentialMethods, AsyncOnly):
         Raises:
             Conflict: `expected_version` is not the current version.
             TypeError: The value contains a type that JSON lacks, such as a tuple or a date.
-            ValueError: The value contains something that JSON would alter, such as infinity.
+            InvalidArgument: The value contains something that JSON would alter, such as infinity.
         """
         ttl_ms = merge_milliseconds("ttl", ttl, ttl_ms)
         body = _encode_fields(key=key, expected_version=expected_version, ttl_ms=ttl_ms)
@@ -833,7 +832,7 @@ def _resolve_tls(tls: Trust | Tls | None) -> Trust | ssl.SSLContext:
 
 
 def parse_node_urls(urls: Urls) -> tuple[str, ...]:
-    """Split and validate URLs, and add `https://` where it is missing, or raise `ValueError`."""
+    """Split URLs, and add `https://` where it is missing, or raise `InvalidArgument`."""
     parsed = arguments.parse_urls(urls, "https")
     for url in parsed:
         if not url.startswith("https://"):
@@ -845,7 +844,7 @@ def parse_node_urls(urls: Urls) -> tuple[str, ...]:
 
 
 def _to_rows(items: Iterable[Mapping[str, Any]], name: str) -> Rows:
-    """Copy a list of dictionaries, or raise a `TypeError` that names it."""
+    """Copy a list of dictionaries, or raise an `InvalidArgument` that names it."""
     try:
         return [dict(item) for item in items]
     except TypeError, ValueError:

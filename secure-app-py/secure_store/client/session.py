@@ -147,7 +147,7 @@ class Session:
         return min(PRIMARY_WAIT_S, self._limits.timeout_s / 2)
 
     def set_token(self, token: Token | None) -> None:
-        """Use this token for all further requests, or raise `ValueError` if it is malformed."""
+        """Use this token for all further requests, or raise `InvalidArgument`."""
         self._token.set(token)
         self._token.login = None
 

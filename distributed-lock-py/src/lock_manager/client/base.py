@@ -51,8 +51,7 @@ class BaseClient[L](ABC):
             timeout: How long to keep retrying a request while no node can serve it. Default: 30 s.
 
         Raises:
-            ValueError: An argument or environment variable is invalid.
-            TypeError: An argument has the wrong type.
+            InvalidArgument: An argument or environment variable is invalid.
         """
         forking.check()
         self._tls_argument = tls
