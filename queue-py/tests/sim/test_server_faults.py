@@ -266,6 +266,7 @@ async def test_canceled_join_invalid_changes_and_node_replacement(cluster: Serve
     await wait_for_ring(cluster, second, 6, {1, 2})
     status, reply = await change(second, "leave", second.addr)
     assert (status, reply["error"]) == (409, "Too few nodes would be left")
+    assert reply["detail"] == "3 copies need at least 2 nodes"
     joiner.start()
     await wait_for_ring(cluster, third, 8, {1, 2, 4})  # The canceled join used position 3.
     # When the replaced node restarts, it learns that it is no longer a member.

@@ -412,7 +412,13 @@ def compact(raw: bytes, field: str = "value") -> bytes:
         detail = json_body.describe_decode_error(e, raw)
         raise ApiError(400, "Invalid JSON", field=field, detail=detail) from None
     if len(text) > MAX_VALUE_BYTES:
-        raise ApiError(413, "Value too large", field=field, max_bytes=MAX_VALUE_BYTES)
+        raise ApiError(
+            413,
+            "Value too large",
+            field=field,
+            max_bytes=MAX_VALUE_BYTES,
+            detail=f"{len(text)} bytes of JSON exceed the limit of {MAX_VALUE_BYTES}",
+        )
     return text
 
 

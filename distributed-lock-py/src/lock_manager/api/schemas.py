@@ -389,9 +389,8 @@ def _build_lock_request(
     if limit is None:
         raise ApiError(400, "Missing field", field=f"{field_prefix}limit")
     if (permits or 1) > limit:
-        raise ApiError(
-            400, "Invalid field", field=f"{field_prefix}permits", detail="Must not exceed limit"
-        )
+        detail = f"Must not exceed limit ({limit}), got {permits}"
+        raise ApiError(400, "Invalid field", field=f"{field_prefix}permits", detail=detail)
     return LockRequest(name, lock_type, permits or 1, limit)
 
 

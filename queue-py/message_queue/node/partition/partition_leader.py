@@ -581,7 +581,8 @@ class PartitionLeader:
         if blocking_disk is not None:
             return _DISK_FAILING if blocking_disk is DiskState.FAILING else _DISK_FULL
         if self.node.memory.rejects(self.machine, queue):
-            return error_response(429, "Node's memory is full of messages", 5)
+            detail = f"The node's --memory_bytes is {self.node.memory.limit}"
+            return error_response(429, "Node's memory is full of messages", 5, detail=detail)
         if self.node.is_busy_storing(self.machine.storing_bytes):
             return error_response(429, "Node is busy storing", 1)
         return None

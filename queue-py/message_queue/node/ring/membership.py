@@ -322,7 +322,10 @@ class ClusterMembership:
                 status, error = _REJECTIONS[reason]
                 if reason is ChangeRejected.RING_FULL:
                     log_limit(f"refused a new member: {error}")
-                details = {"change": self.progress()} if status == 409 else {}
+                details: dict[str, object] = {"change": self.progress()} if status == 409 else {}
+                if reason is ChangeRejected.TOO_FEW_LEFT:
+                    copies = self.ring.copies
+                    details["detail"] = f"{copies} copies need at least {copies // 2 + 1} nodes"
                 return error_response(status, error, 1 if status == 503 else 0, **details)
             case ChangeAccepted(version, effects):
                 node.apply(effects)

@@ -35,7 +35,10 @@ class TokenSettings(msgspec.Struct, frozen=True, kw_only=True):
         for role in self.roles:
             validate(role, check_role_name, "roles")
         if 0 < self.token_max_ttl_ms < self.token_ttl_ms:
-            raise ApiError(400, "The token TTL must not exceed the maximum token TTL")
+            detail = f"{self.token_ttl_ms} ms exceed {self.token_max_ttl_ms} ms"
+            raise ApiError(
+                400, "The token TTL must not exceed the maximum token TTL", detail=detail
+            )
 
     def max_lifetime_ms(self) -> int | None:
         """Return a token's longest lifetime including renewals, or None if there is no limit."""

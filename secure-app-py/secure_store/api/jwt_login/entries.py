@@ -95,7 +95,8 @@ class RoleSettings(TokenSettings, frozen=True, kw_only=True):
         """Raise a 400 if the token settings are invalid, or too many values are bound."""
         super().validate()
         if 0 < self.token_max_ttl_ms < self.token_period_ms:
-            raise ApiError(400, "token_period must not exceed token_max_ttl")
+            detail = f"{self.token_period_ms} ms exceed {self.token_max_ttl_ms} ms"
+            raise ApiError(400, "token_period must not exceed token_max_ttl", detail=detail)
         if sum(len(as_list(bound)) for bound in self.bound_claims.values()) > MAX_BOUND_VALUES:
             raise ApiError(400, f"a role can bind at most {MAX_BOUND_VALUES} values")
 
