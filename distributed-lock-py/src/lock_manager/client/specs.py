@@ -107,25 +107,19 @@ def build_options(
     """Validate the arguments that `lock` and `locks` share, or raise `InvalidArgument`."""
     has_explicit_wait = wait is not None or wait_ms is not DEFAULT_WAIT_MS
     fields: dict[str, Any] = {}
-    name = "wait"
-    try:
-        if not has_explicit_wait:
-            total_wait_ms: int | None = int(DEFAULT_WAIT_MS)
-        elif math.inf in (wait, wait_ms):
-            total_wait_ms = None
-        else:
-            total_wait_ms = merge_milliseconds(name, wait, wait_ms, DEFAULT_WAIT_MS)
-        name = "ttl"
-        lease_ms = (
-            None if ttl == math.inf else merge_milliseconds(name, ttl, ttl_ms, DEFAULT_TTL_MS)
+    if not has_explicit_wait:
+        total_wait_ms: int | None = int(DEFAULT_WAIT_MS)
+    elif math.inf in (wait, wait_ms):
+        total_wait_ms = None
+    else:
+        total_wait_ms = merge_milliseconds("wait", wait, wait_ms, DEFAULT_WAIT_MS)
+    lease_ms = None if ttl == math.inf else merge_milliseconds("ttl", ttl, ttl_ms, DEFAULT_TTL_MS)
+    if lease_ms == 0:
+        raise invalid_argument(
+            "must be positive. Pass ttl_ms=None to hold a lock without a lease", field="ttl_ms"
         )
-        if lease_ms == 0:
-            raise ValueError("must be positive. Pass ttl_ms=None to hold a lock without a lease")
-        name = "min_hold"
-        if min_hold is not None and (min_hold_ms := to_milliseconds(min_hold, name)):
-            fields["min_hold_ms"] = min_hold_ms
-    except (TypeError, ValueError) as error:
-        raise invalid_argument(str(error), field=f"{name}_ms") from None
+    if min_hold is not None and (min_hold_ms := to_milliseconds(min_hold, "min_hold")):
+        fields["min_hold_ms"] = min_hold_ms
     if lease_ms is not None:
         fields["ttl_ms"] = lease_ms
     if value is not None:
@@ -146,10 +140,7 @@ def acquire_wait_ms(spec: LockSpec, blocking: bool, timeout: Duration | None) ->
         return 0
     if timeout is None or not has_timeout:
         return spec.options.wait_ms if spec.options.has_explicit_wait else None
-    try:
-        return None if timeout == math.inf else to_milliseconds(timeout, "timeout")
-    except (TypeError, ValueError) as error:
-        raise invalid_argument(str(error), field="timeout") from None
+    return None if timeout == math.inf else to_milliseconds(timeout, "timeout")
 
 
 def single_lock(name: object, item: Mapping[str, Any], options: Options) -> LockSpec:
