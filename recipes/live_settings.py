@@ -13,7 +13,7 @@ import time
 from collections.abc import Iterator
 from contextlib import closing
 
-from secure_store.blocking import SecureClient, Unavailable
+from secure_store.blocking import Misconfigured, SecureClient, Unavailable
 
 
 def follow(store: SecureClient, prefix: str) -> Iterator[dict[str, object]]:
@@ -28,6 +28,8 @@ def follow(store: SecureClient, prefix: str) -> Iterator[dict[str, object]]:
                     yield {key.removeprefix(prefix): entry.value for key, entry in entries.items()}
                     # Reading again is correct after every kind of change, including `lost`.
                     next(changes)
+        except Misconfigured:
+            raise
         except Unavailable as error:
             logging.getLogger("settings").warning("keeping the last settings: %s", error)
             time.sleep(1)

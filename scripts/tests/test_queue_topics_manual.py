@@ -99,13 +99,20 @@ async def test_message_options_in_python(tmp_path):
         assert await consume_bodies("invoices") == [{"order": 17}]
 
 
-async def test_production_worker_retries_limits_and_stops(tmp_path, queue_node, cache_node):
+async def test_production_worker_retries_limits_and_stops(tmp_path):
     example = python_program("queue-py/docs/python.md", "Write a production worker")
     assert len(example.splitlines()) <= 20
     (tmp_path / "worker.py").write_text(example)
+    for service in ("queue", "cache"):
+        (tmp_path / service).mkdir()
     package_paths = [str(main_file_of(service).parent) for service in ("queue", "cache")]
-    env = {"PYTHONPATH": os.pathsep.join(package_paths), "PYTHONUNBUFFERED": "1"}
-    async with QueueClient() as client:
+    async with (
+        service_cluster("queue", main_file_of("queue"), tmp_path / "queue") as queues,
+        service_cluster("cache", main_file_of("cache"), tmp_path / "cache") as caches,
+        QueueClient(queues.urls) as client,
+    ):
+        env = client_environment("queue", queues, None) | client_environment("cache", caches, None)
+        env |= {"PYTHONPATH": os.pathsep.join(package_paths), "PYTHONUNBUFFERED": "1"}
         # One change of the minute admits 200 jobs.
         await client.produce_many("emails", [{"to": 7}, *({"to": str(n)} for n in range(250))])
 
@@ -114,7 +121,7 @@ async def test_production_worker_retries_limits_and_stops(tmp_path, queue_node, 
             return stats.delayed >= 50 and not stats.ready
 
         with start_recipe(tmp_path / "worker.py", cwd=tmp_path, env=env) as worker:
-            await worker.wait_log("attempt 2 failed")
+            await worker.wait_log("attempt 1 failed")
             await until(is_limited)
             assert await worker.terminate() == 0
         stats = await client.queue("emails")

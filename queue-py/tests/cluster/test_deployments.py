@@ -12,7 +12,6 @@ import pytest
 from message_queue import QueueClient, Refused, blocking
 from queue_support import deployed_worker
 from queue_support.deployed_worker import Job, JobWithLanguage
-from queue_support.http_calls import get
 from queue_support.nodes import MAIN, owner_of, queue_cluster, wait_until_balanced
 from testkit.releases import LAST_VERSION, HistoryError, released_file
 
@@ -46,9 +45,9 @@ async def terminate(process):
 
 
 async def counts(cluster):
-    async with cluster.client(0) as http:
-        stats = await get(http, "/queues/jobs")
-    return stats["ready"], stats["in_flight"], stats["delayed"], stats["dead"]
+    async with QueueClient(cluster.urls) as q:
+        info = await q.queue("jobs")
+    return info.ready, info.in_flight, info.delayed, info.dead
 
 
 @needs_signals
@@ -158,6 +157,5 @@ async def test_delay_is_refused_wherever_the_last_release_would_ignore_it(tmp_pa
                     await message.ack()
                 else:
                     await message.give_back(delay=600)
-        async with cluster.client(0) as http:
-            delayed = [(await get(http, f"/queues/{queues[n]}"))["delayed"] for n in range(3)]
-        assert delayed == [2, 2, 0]
+        async with QueueClient(cluster.urls) as q:
+            assert [(await q.queue(queues[n])).delayed for n in range(3)] == [2, 2, 0]

@@ -241,7 +241,7 @@ class SecureClient(CredentialMethods, AsyncOnly):
             NotFound: A listed key no longer has a value, and `missing_ok` is false.
         """
         if not isinstance(prefix, str):  # With None, `list` would return the whole store.
-            raise TypeError(f"prefix must be a string, got {prefix!r}")
+            raise invalid_argument(f"prefix must be a string, got {prefix!r}")
         keys = [key async for key in self.list(prefix)]
         get = self.get_json if raw else partial(self.get, exact=exact)
         return await read_entries(get, keys, missing_ok=missing_ok, run_workers=self._run_workers)
