@@ -1,7 +1,8 @@
 """The rule by which a subscription ends when its queue is drained.
 
 The client waits silently while it connects or fails over, and while there is no quorum. A time
-without deliveries therefore does not prove that the queue is empty, so the client asks the cluster.
+without deliveries therefore does not prove that the queue is empty, so the client requests the
+queue's statistics.
 """
 
 from typing import Final
