@@ -412,6 +412,7 @@ class QueueClient(Blocking[client.QueueClient]):
             self._closing = inner
             submit(inner._close(current_thread()))
         else:
+            self._template._stop.is_set = False  # There may be no open copy that would do this.
             super().close(within_s)
             sigterm_handler.remove_user(self)
 

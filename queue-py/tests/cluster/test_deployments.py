@@ -110,6 +110,19 @@ async def test_signal_handler_stops_a_worker_that_starts_or_waits(tmp_path, clie
                 assert await terminate(process) == []
 
 
+async def test_close_ends_the_stop_of_a_blocking_client_that_has_not_connected(tmp_path):
+    def work(urls):
+        q = blocking.QueueClient(urls)
+        q.stop_consuming()
+        q.close()
+        with q:
+            q.produce("jobs", 1)
+            return [message.body for message in q.consume("jobs", idle=0.1)]
+
+    async with queue_cluster(tmp_path, size=1) as cluster:
+        assert await asyncio.to_thread(work, cluster.urls) == [1]
+
+
 async def test_body_of_another_type_fails_only_its_own_attempts(tmp_path):
     def work(urls):
         with blocking.QueueClient(urls) as q:
