@@ -1,6 +1,7 @@
 """Tests for the HTTP server: parity with aiohttp, pipelining, timeouts and limits."""
 
 import asyncio
+import io
 import itertools
 import ssl
 
@@ -9,6 +10,7 @@ import pytest
 from hypothesis import example, given, settings
 from hypothesis import strategies as st
 
+from nodekit.http.application import Api
 from nodekit.http.chunking import LARGE_BYTES
 from nodekit.http.server import (
     HEAD_TIMEOUT_S,
@@ -18,7 +20,7 @@ from nodekit.http.server import (
     Connection,
     HttpServer,
 )
-from nodekit.tests.support import FakeNode, normalize, send_raw, serving, wait_until
+from nodekit.tests.support import Counters, FakeNode, normalize, send_raw, serving, wait_until
 
 pytestmark = pytest.mark.full
 
@@ -387,3 +389,17 @@ def test_pipelined_requests_can_be_split_anywhere(names: list[str], offsets: lis
     one_by_one = asyncio.run(feed(*(CORPUS[name] for name in names)))
     assert one_by_one.count(b"HTTP/1.1 200 OK") == len(names)
     assert asyncio.run(feed(*pieces)) == one_by_one
+
+
+@pytest.mark.parametrize("excess_bytes", [0, 1])
+async def test_large_body_does_not_leave_its_connection_with_aiohttp(excess_bytes: int) -> None:
+    api = FakeNode().api()
+    default_limit = Api("node", (), Counters()).max_body_bytes
+    api.max_body_bytes, size = 2 * default_limit, default_limit + excess_bytes
+    async with serving(api) as (server, port), aiohttp.ClientSession() as session:
+        async with session.post(f"http://127.0.0.1:{port}/echo", data=io.BytesIO(bytes(size))) as r:
+            assert await r.json() == {"body_hex": "00" * size}
+        async with session.get(f"http://127.0.0.1:{port}/read?key=a") as response:
+            assert await response.json() == "a"
+        assert len(server.connections) == 1, "the fast path has not served the second request"
+        assert r.headers.get("Connection") == ("close" if excess_bytes else None)
