@@ -341,6 +341,7 @@ def store_limits() -> Limits:
                 store("vault.fields.MAX_METADATA_VALUE_BYTES"),
             ],
             "capabilities": [store("vault.capabilities.MAX_PATHS")],
+            "LIST": [store("vault.secrets.MAX_NAMES")],
         },
     }
 

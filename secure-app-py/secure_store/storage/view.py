@@ -39,6 +39,7 @@ CACHE_BYTES = 64 << 20
 MAX_REPLAY_RECORDS = 1024
 MAX_REPLAY_BYTES = 4 << 20
 _ENTRY_BYTES = 300  # Estimated overhead of a cache entry, excluding the key and value.
+_FIRST_PAGE_ROWS, _MAX_PAGE_ROWS = 8, 256
 _INVISIBLE_CHANGES = (CacheResponse, AuditInfo)  # These do not affect reads.
 
 
@@ -312,6 +313,8 @@ class StoreView:
         return heapq.merge(visible, (row for row in stored if row[0] not in overlay))
 
     def _stored_from(self, start: str) -> Iterator[tuple[str, KeyState]]:
-        while page := self._database.keys_from(start, 256):
+        """Iterate over the stored keys. Pages start small, because many callers need few keys."""
+        rows = _FIRST_PAGE_ROWS
+        while page := self._database.keys_from(start, rows):
             yield from page
-            start = page[-1][0] + "\0"
+            start, rows = page[-1][0] + "\0", min(2 * rows, _MAX_PAGE_ROWS)

@@ -60,7 +60,9 @@ from secure_store.vendor.nodekit.system.offload import run_offloaded
 
 CAS_MISMATCH = "check-and-set parameter did not match the current version"
 CAS_REQUIRED = "check-and-set parameter required for this call"
-PAGE_SIZE, MAX_PAGES = 1000, 100
+MAX_NAMES = 100_000
+MAX_PAGE_SIZE = 1000
+KEYS_PER_NAME = 7  # The size of a listing's next page, for each name that the last page added.
 MAX_PATCH_ATTEMPTS = 16
 # Sorts after every key in a folder, because no key contains this character.
 END_OF_FOLDER = "/\U0010ffff"
@@ -238,6 +240,9 @@ async def list_secrets(request: RequestContext) -> Response:
 
     The native API accepts keys with an empty or `.` segment, which no Vault path can express. They
     are left out, because a client that walks the folders would fail or never finish.
+
+    The cost is proportional to the number of names, however many keys the subfolders contain. Pages
+    grow only while they add names, and the next page skips the rest of a listed subfolder.
     """
     reject_unsupported_headers(request)
     path = request.path_params.get("path", "").strip("/")
@@ -246,27 +251,28 @@ async def list_secrets(request: RequestContext) -> Response:
     if path:
         _reject_irregular_path(path)
     service, names, after = request.service, dict[str, None](), ""
-    warnings = []
+    warnings, page_size = [], KEYS_PER_NAME
     access.check_read_from(request)
     await service.reader.wait_until_decided(prefix, prefix=True)
-    for _ in range(MAX_PAGES):
-        page = service.reader.list_keys(request.principal, prefix, after, PAGE_SIZE, deleted=True)
+    while True:
+        previous_count = len(names)
+        page = service.reader.list_keys(request.principal, prefix, after, page_size, deleted=True)
         for key in page.keys:
             if has_irregular_segment(key):
                 warnings = ["keys with an empty or '.' segment are listed only by GET /list"]
             else:
                 name, slash, _ = key[len(prefix) :].partition("/")
                 names[name + slash] = None
+        if len(names) > MAX_NAMES:
+            raise ApiError(400, f"more than {MAX_NAMES} names: use GET /list, which is paginated")
         if page.next is None:
             break
         after = service.reader.cursor_key(page.next) or page.next
         name, slash, _ = after[len(prefix) :].partition("/")
-        # Skip the remaining keys of a subfolder that is already listed.
         if slash and name + slash in names:
             after = f"{prefix}{name}{END_OF_FOLDER}"
+        page_size = min(MAX_PAGE_SIZE, KEYS_PER_NAME * max(1, len(names) - previous_count))
         await asyncio.sleep(0)
-    else:
-        raise ApiError(400, "too many names for one response: use GET /list, which is paginated")
     if not names:
         raise not_found()
     data = encode_json({"keys": sorted(names)})
