@@ -22,7 +22,7 @@ from secure_store.core.keyspace.kv import CorruptDataError
 from secure_store.metrics import Metrics
 from secure_store.vendor.nodekit.config.nat import NO_NAT
 from secure_store.vendor.nodekit.http.request import Request
-from secure_store.vendor.nodekit.http.server import HttpServer
+from secure_store.vendor.nodekit.http.server import MAX_BODY_BYTES, HttpServer
 
 ADMIN, LIMITED = Principal("demo:admin", ("admin",)), Principal("token:l", ("admin",), "l", 3)
 GET = "GET /get?key=a HTTP/1.1\r\nHost: x\r\nAuthorization: Bearer good\r\n"
@@ -295,8 +295,9 @@ async def test_audit_failure_gives_503_and_replica_redirects() -> None:
 async def test_invalid_tokens_are_rejected_before_body_and_throttled() -> None:
     async with run_server() as server:
         invalid_request = "POST /set HTTP/1.1\r\nHost: x\r\nAuthorization: Bearer bad\r\n"
+        length = f"Content-Length: {MAX_BODY_BYTES + 1}\r\n"
         for _ in range(MAX_INVALID):
-            head, _ = (await server.send(invalid_request + "Content-Length: 1000000\r\n"))[0]
+            head, _ = (await server.send(invalid_request + length))[0]
             assert " 401 " in head, "the response must not wait for the body"
         assert " 429 " in (await server.send(invalid_request))[0][0]
 
