@@ -22,4 +22,4 @@ def test_subscribers_share_ticks_until_they_leave() -> None:
             await asyncio.sleep(1.2)
 
     run_streaming(main, Random(0))
-    assert (first, second) == ([1, 2, 3], [2, 4.5])
+    assert (first, second) == ([1, 2, 3], [2, 4])

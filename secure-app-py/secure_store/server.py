@@ -73,6 +73,7 @@ from secure_store.vendor.nodekit.observability.health_log import HealthLog
 from secure_store.vendor.nodekit.peers.clock_file import run_clock
 from secure_store.vendor.nodekit.system import process, remedies
 from secure_store.vendor.nodekit.system.files import is_private, suggest_chmod
+from secure_store.vendor.nodekit.system.polling import next_poll_s
 from secure_store.vendor.nodekit.system.tasks import halting, start_restarting
 
 log = logging.getLogger(__name__)
@@ -406,7 +407,7 @@ def reload_files(node: StoreNode) -> None:
 async def poll_access_files(node: StoreNode) -> None:
     """Reload the tokens file and the policies file whenever they change."""
     while True:
-        await asyncio.sleep(POLL_INTERVAL_S)
+        await asyncio.sleep(next_poll_s(POLL_INTERVAL_S))
         node.reload_access_files(settle=True)
 
 

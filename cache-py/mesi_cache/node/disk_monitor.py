@@ -23,11 +23,12 @@ from mesi_cache.node.failover import Failover
 from mesi_cache.storage.directory.disk_probe import DiskProbe
 from mesi_cache.storage.main_memory import MainMemory
 from mesi_cache.vendor.nodekit.lifecycle.disk.condition import DiskReport
+from mesi_cache.vendor.nodekit.system.polling import next_poll_s
 from mesi_cache.vendor.nodekit.system.tasks import BackgroundTasks
 
 log = logging.getLogger(__name__)
 
-POLL_INTERVAL_MS = 200
+POLL_INTERVAL_MS = 250
 RESULT_TTL_MS = 1_000  # An older probe is no evidence about the disk's present state.
 IDLE_PROBE_INTERVAL_MS = 10_000
 SPARE_PRECISION_BITS = 4
@@ -102,7 +103,7 @@ class DiskMonitor:
     async def run(self) -> None:
         """Poll until canceled."""
         while True:
-            await asyncio.sleep(POLL_INTERVAL_MS / 1000)
+            await asyncio.sleep(next_poll_s(POLL_INTERVAL_MS / 1000))
             self._poll()
 
     def _poll(self) -> None:

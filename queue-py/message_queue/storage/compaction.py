@@ -48,6 +48,7 @@ from message_queue.storage.snapshot import (
     snapshot_path,
 )
 from message_queue.vendor.nodekit.system.files import unlink
+from message_queue.vendor.nodekit.system.polling import next_poll_s
 
 log = logging.getLogger(__name__)
 
@@ -148,7 +149,7 @@ class Compactor:
     async def run(self) -> None:
         """Check once per second whether compaction or a snapshot is due, until canceled."""
         while True:
-            await asyncio.sleep(CHECK_INTERVAL_S)
+            await asyncio.sleep(next_poll_s(CHECK_INTERVAL_S))
             self._log_sizes.append(sum(self._log.sizes.values()))
             try:
                 if self._is_compaction_due():

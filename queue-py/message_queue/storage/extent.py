@@ -31,6 +31,7 @@ from message_queue.storage import legacy
 from message_queue.storage.segments import SegmentEnd, list_segments, read_readable_parts
 from message_queue.vendor.nodekit.formats import checked_json
 from message_queue.vendor.nodekit.system import files
+from message_queue.vendor.nodekit.system.polling import next_poll_s
 
 log = logging.getLogger(__name__)
 
@@ -180,7 +181,7 @@ class ExtentRecorder:
     async def sync_periodically(self) -> None:
         """Sync `end` whenever it has changed, until the task is canceled."""
         while True:
-            await asyncio.sleep(SYNC_INTERVAL_S)
+            await asyncio.sleep(next_poll_s(SYNC_INTERVAL_S))
             if not self._is_end_synced and self._end_file is not None:
                 self._is_end_synced = True
                 try:

@@ -61,6 +61,7 @@ from message_queue.storage.segments import (
 )
 from message_queue.vendor.nodekit.lifecycle.disk.file_watch import is_lost
 from message_queue.vendor.nodekit.system.files import create_directory, unlink
+from message_queue.vendor.nodekit.system.polling import next_poll_s
 from message_queue.vendor.nodekit.system.tasks import halting
 
 logger = logging.getLogger(__name__)
@@ -651,7 +652,7 @@ class SegmentLog[T]:
                 await asyncio.sleep(SYNC_INTERVAL_S)
                 await self._sync_now()
             else:
-                await asyncio.sleep(SPACE_CHECK_INTERVAL_S)
+                await asyncio.sleep(next_poll_s(SPACE_CHECK_INTERVAL_S))
             # Other programs can fill the disk too, but an idle log need not notice quickly.
             now_s, busy = asyncio.get_running_loop().time(), batches_at_check != self.batches
             blocked = self.block_reason is not None

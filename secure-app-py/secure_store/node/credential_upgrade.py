@@ -27,17 +27,18 @@ from secure_store.core.keyspace.plan import (
 )
 from secure_store.core.replication.admission import can_admit
 from secure_store.node.engine import monotonic_ms, wall_ms
+from secure_store.vendor.nodekit.system.polling import next_poll_s
 
 log = logging.getLogger(__name__)
 
-CHECK_INTERVAL_S = 0.1
+CHECK_INTERVAL_S = 0.25
 
 
 async def upgrade_credentials(service: Service) -> None:
     """Run the migration whenever this node has become the primary, until canceled."""
     state, finished_epoch = service.engine.state, 0
     while True:
-        await asyncio.sleep(CHECK_INTERVAL_S)
+        await asyncio.sleep(next_poll_s(CHECK_INTERVAL_S))
         epoch = state.desired.epoch
         # The writes must neither wait for the replica nor make the primary continue alone.
         if epoch == finished_epoch or not can_admit(state, monotonic_ms()):

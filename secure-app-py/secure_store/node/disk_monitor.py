@@ -48,6 +48,7 @@ RECOVERY_MS = 3_000  # A slow disk counts as healthy again after this long witho
 PEAK_WINDOW_MS = 10_000  # The window from which the longest recent sync is taken.
 OUTLIER_FACTOR = 4  # A replica rejects links only if its disk is this many times slower.
 MARKER_SYNC_INTERVAL_MS = 1_000
+FILE_CHECK_INTERVAL_MS = 250
 RESCUE_DELAY_MS = 1_000  # How long a primary that has lost its files waits for a takeover.
 SCAN_INTERVAL_S = 60.0  # The pause before each pass of the scan.
 SCAN_PAUSE_S = 0.25  # The pause between two batches, each of which takes about 2 ms.
@@ -86,6 +87,7 @@ class DiskMonitor:
         self.damage = ""
         self._scans = ScanSchedule(config.data_dir, SCAN_INTERVAL_S)
         self._slow_at_ms = 0
+        self._next_file_check_ms = 0
         self._stall = StallTimer(TICK_MS)
         self._latency = RecentLatency(SLOW_SYNC_MS, RECOVERY_MS, PEAK_WINDOW_MS)
         self._report = DiskReport(
@@ -137,6 +139,9 @@ class DiskMonitor:
     def _check_files(self, now_ms: int) -> None:
         """Stop the node if a file of its database is lost, after a handover if one is possible."""
         if self._lost_at_ms is None:
+            if now_ms < self._next_file_check_ms:
+                return
+            self._next_file_check_ms = now_ms + FILE_CHECK_INTERVAL_MS
             if (path := self.files.find_lost()) is None:
                 return
             self._lost_at_ms = now_ms

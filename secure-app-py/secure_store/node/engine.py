@@ -71,6 +71,7 @@ from secure_store.transport.witness_link import WitnessLink
 from secure_store.vendor.nodekit.invariants import InvariantViolation
 from secure_store.vendor.nodekit.observability.explain import SlowMotion
 from secure_store.vendor.nodekit.system.batching import BatchScheduler
+from secure_store.vendor.nodekit.system.polling import next_poll_s
 from secure_store.vendor.nodekit.system.tasks import halting
 
 if TYPE_CHECKING:
@@ -279,7 +280,7 @@ class Engine:
 
     async def _tick_loop(self) -> None:
         while True:
-            await asyncio.sleep(TICK_INTERVAL_S)
+            await asyncio.sleep(next_poll_s(TICK_INTERVAL_S))
             if (condition := self._node.disk.check(monotonic_ms())) != self.state.disk:
                 self.feed(DiskChanged(condition))
             self.feed(Tick(monotonic_ms()))

@@ -23,6 +23,7 @@ from secure_store.core.issuer_proxy import IssuerProxy
 from secure_store.core.keyspace import plan
 from secure_store.core.keyspace.changes import AuditInfo
 from secure_store.node.engine import wall_ms
+from secure_store.vendor.nodekit.system.polling import next_poll_s
 from secure_store.vendor.nodekit.system.tasks import BackgroundTasks
 
 log = logging.getLogger(__name__)
@@ -77,7 +78,7 @@ class IssuerMonitor:
         """Start the periodic fetches whenever this node is the primary, until canceled."""
         routing = self._service.routing
         while True:
-            await asyncio.sleep(CHECK_INTERVAL_S)
+            await asyncio.sleep(next_poll_s(CHECK_INTERVAL_S))
             is_active = routing.accepts_writes() and routing.availability() is Availability.SERVING
             paths = registry.mount_paths(self._service) if is_active else []
             self._schedules = {path: each for path in paths if (each := self._get_schedule(path))}

@@ -5,6 +5,7 @@ import logging
 
 from secure_store.config import Config, ConfigError
 from secure_store.storage.keyring import Keyring
+from secure_store.vendor.nodekit.system.polling import next_poll_s
 
 log = logging.getLogger(__name__)
 
@@ -32,7 +33,7 @@ class MasterKeyMonitor:
     async def run(self) -> None:
         """Check the file until canceled."""
         while self._is_regular_file:
-            await asyncio.sleep(CHECK_INTERVAL_S)
+            await asyncio.sleep(next_poll_s(CHECK_INTERVAL_S))
             try:
                 await asyncio.to_thread(self._keyring.check_master_file, self._path, self._remedy)
             except (ConfigError, OSError) as error:

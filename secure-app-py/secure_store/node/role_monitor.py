@@ -16,6 +16,7 @@ from secure_store.core.access.policy import BUILT_IN_ROLES
 from secure_store.core.access.policy_review import Policies, review_change
 from secure_store.core.access.tokens import inherited_principal
 from secure_store.storage.static_access import AccessFiles
+from secure_store.vendor.nodekit.system.polling import next_poll_s
 
 log = logging.getLogger(__name__)
 
@@ -47,7 +48,7 @@ class RoleMonitor:
         """Check the roles at startup and after each change, until canceled."""
         checked: object = None
         while True:
-            await asyncio.sleep(CHECK_INTERVAL_S)
+            await asyncio.sleep(next_poll_s(CHECK_INTERVAL_S))
             if self._service.routing.availability() is not Availability.SERVING:
                 continue  # The stored policies may be incomplete.
             await self._check_policies_file(is_first=checked is None)

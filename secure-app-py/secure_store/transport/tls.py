@@ -49,6 +49,7 @@ from secure_store.vendor.nodekit.formats.certificates import (
     read_validity,
 )
 from secure_store.vendor.nodekit.system.files import FileLock, is_private
+from secure_store.vendor.nodekit.system.polling import next_poll_s
 
 if TYPE_CHECKING:
     from secure_store.witness.config import WitnessConfig
@@ -167,7 +168,7 @@ async def reload_certificates(tls: Tls, on_reloaded: Callable[[], None] = lambda
     """Reload the certificate files whenever they change. New connections use the new ones."""
     last_error = ""
     while True:
-        await asyncio.sleep(RELOAD_INTERVAL_S)
+        await asyncio.sleep(next_poll_s(RELOAD_INTERVAL_S))
         try:
             if tls.reload_if_changed():
                 log.warning("reloaded the changed certificate files", extra={"event": "reloaded"})

@@ -55,9 +55,10 @@ from mesi_cache.storage.main_memory import MainMemory
 from mesi_cache.transport.peers import PeerHello, Peers
 from mesi_cache.vendor.nodekit.lifecycle.directory import OpenDirectoryFacts
 from mesi_cache.vendor.nodekit.lifecycle.facts import Condition, Inspection, Reason, Report, State
+from mesi_cache.vendor.nodekit.system.polling import next_poll_s
 
 RESPONSE_TIMEOUT_S = 2.0  # How long a starting member waits for a peer that is connected.
-POLL_INTERVAL_S = 0.2
+POLL_INTERVAL_S = 0.25
 BUSY_POLL_INTERVAL_S = 0.05  # While the member is about to serve.
 
 
@@ -363,7 +364,7 @@ class DirectoryGuard(OpenDirectoryFacts):
             self._exchange_facts()
             is_busy = lifecycle.state in (State.BOOTSTRAPPING, State.REPAIRING)
             await wait_and_clear(
-                self._changed, BUSY_POLL_INTERVAL_S if is_busy else POLL_INTERVAL_S
+                self._changed, BUSY_POLL_INTERVAL_S if is_busy else next_poll_s(POLL_INTERVAL_S)
             )
 
     async def _act(self) -> None:

@@ -18,6 +18,7 @@ from mesi_cache.storage.main_memory import MainMemory
 from mesi_cache.storage.store import StoreUnavailableError
 from mesi_cache.vendor.nodekit.lifecycle.disk.file_watch import WATCH_INTERVAL_S
 from mesi_cache.vendor.nodekit.lifecycle.disk.scan import ScanSchedule
+from mesi_cache.vendor.nodekit.system.polling import next_poll_s
 
 PASS_INTERVAL_S = 30.0
 PAGE_INTERVAL_S = 0.4
@@ -60,7 +61,7 @@ async def watch_files(memory: MainMemory, directory: LockedDirectory) -> None:
     loop = asyncio.get_running_loop()
     store, verified_s = memory.store, loop.time()
     while True:
-        await asyncio.sleep(WATCH_INTERVAL_S)
+        await asyncio.sleep(next_poll_s(WATCH_INTERVAL_S))
         await memory.verify_files(directory)
         if not isinstance(store, FileStore) or store.damage:
             continue

@@ -93,6 +93,7 @@ from lock_manager.vendor.nodekit.invariants import InvariantViolation
 from lock_manager.vendor.nodekit.lifecycle.facts import Condition
 from lock_manager.vendor.nodekit.observability.logs import LECTURE, RateLimitedLogger
 from lock_manager.vendor.nodekit.system.batching import BatchGate
+from lock_manager.vendor.nodekit.system.polling import next_poll_s
 
 log = logging.getLogger(__name__)
 
@@ -112,7 +113,7 @@ FOLLOWER_APPLY_DELAY_S = 0.02
 # A leader cannot serve until it has applied its log, so a node with more unapplied entries leaves
 # the election to the others. Applying them needs no leader, so the node always catches up.
 MAX_CANDIDATE_BACKLOG = 64
-HEALTH_CHECK_INTERVAL_S = 0.1
+HEALTH_CHECK_INTERVAL_S = 0.25
 # How long a node that was repaired in this run waits to be added again after its removal.
 REMOVAL_GRACE_S = 60.0
 REMOVED_REASON = "this node was removed from the cluster"
@@ -399,7 +400,7 @@ class LockNode:
         """Periodically react to the state of the disk, and follow the progress of a repair."""
         if self.service.is_stopping:
             return
-        self._loop.call_later(HEALTH_CHECK_INTERVAL_S, self._check_health)
+        self._loop.call_later(next_poll_s(HEALTH_CHECK_INTERVAL_S), self._check_health)
         now_s = self._loop.time()
         if not self._core.is_bootstrapping:
             self.hello.initial_size = 0  # An empty node must accept this one whatever its --peers.

@@ -26,6 +26,7 @@ from lock_manager.storage import Store
 from lock_manager.storage.snapshots import SnapshotManager
 from lock_manager.transport.peers import PeerTransport
 from lock_manager.vendor.nodekit.lifecycle.lifecycle import Lifecycle
+from lock_manager.vendor.nodekit.system.polling import next_poll_s
 
 _STATE_NAMES: Mapping[Role, Literal["LEADER", "FOLLOWER", "CANDIDATE"]] = {
     Role.LEADER: "LEADER",
@@ -73,7 +74,7 @@ class NodeMonitor:
     async def watch_stalls(self) -> None:
         """Sample the wait queues until canceled."""
         while True:
-            await asyncio.sleep(SAMPLE_INTERVAL_S)
+            await asyncio.sleep(next_poll_s(SAMPLE_INTERVAL_S))
             self._stalls.sample(self._state.machine, self._state.cluster_ms())
 
     def status(self) -> NodeStatus:

@@ -36,6 +36,7 @@ from lock_manager.vendor.nodekit.lifecycle.disk.file_watch import WATCH_INTERVAL
 from lock_manager.vendor.nodekit.lifecycle.disk.scan import ScanSchedule
 from lock_manager.vendor.nodekit.lifecycle.set_aside import list_set_aside
 from lock_manager.vendor.nodekit.system import files
+from lock_manager.vendor.nodekit.system.polling import next_poll_s
 from lock_manager.vendor.nodekit.system.tasks import set_result_if_pending, start_restarting
 
 log = logging.getLogger(__name__)
@@ -291,7 +292,9 @@ class Store:
 
     def _check_disk(self) -> None:
         """Check the free space, and find out whether a slow or full disk can recover."""
-        self._disk_timer = self._loop.call_later(SPACE_CHECK_INTERVAL_S, self._check_disk)
+        self._disk_timer = self._loop.call_later(
+            next_poll_s(SPACE_CHECK_INTERVAL_S), self._check_disk
+        )
         self._check_space()
         if not self._in_flight and not self._thread_is_saving:
             if self.latency.recent_s:
@@ -315,7 +318,7 @@ class Store:
             self._check_space()
 
     def _watch_files(self) -> None:
-        self._watch_timer = self._loop.call_later(WATCH_INTERVAL_S, self._watch_files)
+        self._watch_timer = self._loop.call_later(next_poll_s(WATCH_INTERVAL_S), self._watch_files)
         if not self.is_rewriting and self._database.watch.find_lost() is not None:
             self._send_to_thread(_Task.VERIFY_FILES)
 

@@ -23,6 +23,7 @@ from lock_manager.vendor.nodekit.http.errors import ApiError
 from lock_manager.vendor.nodekit.lifecycle.lifecycle import Lifecycle
 from lock_manager.vendor.nodekit.peers.connections import UPGRADE, Link, PeerLinks
 from lock_manager.vendor.nodekit.peers.handshake import LinkFailure
+from lock_manager.vendor.nodekit.system.polling import next_poll_s
 
 log = logging.getLogger(__name__)
 
@@ -102,7 +103,7 @@ class PeerTransport:
         )
         self.announce_stop = self._links.announce_stop
         self.peer_warnings = self._links.peer_warnings
-        self._timer = self._loop.call_later(CHECK_INTERVAL_S, self._check_unreachable)
+        self._timer = self._loop.call_later(next_poll_s(CHECK_INTERVAL_S), self._check_unreachable)
 
     # Sending
 
@@ -174,7 +175,7 @@ class PeerTransport:
         return self._links.current_urls[position].partition("://")[2]
 
     def _check_unreachable(self) -> None:
-        self._timer = self._loop.call_later(CHECK_INTERVAL_S, self._check_unreachable)
+        self._timer = self._loop.call_later(next_poll_s(CHECK_INTERVAL_S), self._check_unreachable)
         now_s = self._loop.time()
         self._unreachable_since_s = {
             position: self._unreachable_since_s.get(position, now_s)

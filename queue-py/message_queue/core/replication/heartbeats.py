@@ -54,8 +54,9 @@ class Heartbeats:
 
     def tick(self) -> None:
         """Send a round of heartbeats if one is due."""
-        if self._step.now_ms >= self._due_ms:
-            self._due_ms = self._step.now_ms + self._step.config.heartbeat_ms
+        now_ms, interval_ms = self._step.now_ms, self._step.config.heartbeat_ms
+        if now_ms >= self._due_ms:
+            self._due_ms = now_ms - now_ms % interval_ms + interval_ms  # As the node's ticks do.
             self.send(tuple(self._step.peers))
 
     def send_soon(self) -> None:

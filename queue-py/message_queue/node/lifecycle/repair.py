@@ -48,6 +48,7 @@ from message_queue.vendor.nodekit.lifecycle.facts import (
 )
 from message_queue.vendor.nodekit.lifecycle.lifecycle import Lifecycle
 from message_queue.vendor.nodekit.system.data_dir import MOVED_MESSAGE, DataDir
+from message_queue.vendor.nodekit.system.polling import next_poll_s
 from message_queue.vendor.nodekit.system.tasks import wait_for_event
 
 if TYPE_CHECKING:
@@ -237,7 +238,7 @@ class OpenDirectory(NodeDirectory, OpenDirectoryFacts):
             self._remaining = remaining
             self._update()
             await asyncio.sleep(MIN_UPDATE_INTERVAL_S)
-            await wait_for_event(self._has_changed, WATCH_INTERVAL_S)
+            await wait_for_event(self._has_changed, next_poll_s(WATCH_INTERVAL_S))
 
     async def _watch_files(self) -> None:
         path = self._data_dir.path
@@ -250,7 +251,7 @@ class OpenDirectory(NodeDirectory, OpenDirectoryFacts):
                     self._stored_loss = loss
             except OSError as error:  # The store reports a full or failing disk.
                 log.debug("cannot check %s: %s", path, error)
-            await asyncio.sleep(WATCH_INTERVAL_S)
+            await asyncio.sleep(next_poll_s(WATCH_INTERVAL_S))
         self._node.store.log.halt(MOVED_MESSAGE.format(path))
 
     async def _restore_metadata(self) -> None:

@@ -62,8 +62,10 @@ class TickSchedule:
         if now_ms < self.core_due_ms:
             return False
         is_stable = not has_leaderless and now_ms > self._settling_until_ms
-        interval_ms = BUSY_TICK_MS if self.leaders else IDLE_TICK_MS
-        self.core_due_ms = now_ms + (interval_ms if is_stable else CORE_TICK_MS)
+        stable_ms = BUSY_TICK_MS if self.leaders else IDLE_TICK_MS
+        interval_ms = stable_ms if is_stable else CORE_TICK_MS
+        # Multiples of the interval let timers share their wake-ups (see nodekit's `polling`).
+        self.core_due_ms = now_ms - now_ms % interval_ms + interval_ms
         return True
 
     def take_leader_check(self, now_ms: int, *, has_leaderless: bool) -> bool:

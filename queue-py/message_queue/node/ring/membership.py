@@ -45,6 +45,7 @@ from message_queue.node.ring.bootstrap import (
 from message_queue.transport.peers import Hello
 from message_queue.vendor.nodekit.config.addresses import parse_address
 from message_queue.vendor.nodekit.observability.request_log import log_limit
+from message_queue.vendor.nodekit.system.polling import next_poll_s
 
 if TYPE_CHECKING:
     from message_queue.node.node import QueueNode
@@ -142,7 +143,7 @@ class ClusterMembership:
         node, config = self._node, self._node.config
         request = JoinRequest(config.node_id, str(config.public_addr), config.position)
         while not self.departed:
-            await asyncio.sleep(DISCOVERY_INTERVAL_S)
+            await asyncio.sleep(next_poll_s(DISCOVERY_INTERVAL_S))
             members, connected = nodes(self.ring), node.links.connected
             if len(connected) >= len(members) - 1:
                 continue

@@ -14,6 +14,7 @@ from secure_store.storage.keyring import Keyring
 from secure_store.vendor.nodekit.lifecycle.disk.errors import indicates_full_disk
 from secure_store.vendor.nodekit.lifecycle.disk.file_watch import WATCH_INTERVAL_S
 from secure_store.vendor.nodekit.lifecycle.record import Record, write_record
+from secure_store.vendor.nodekit.system.polling import next_poll_s
 
 log = logging.getLogger(__name__)
 
@@ -71,6 +72,6 @@ def restore_keys(config: Config, keyring: Keyring) -> None:
 async def watch_keys(config: Config, keyring: Keyring, files: rescue.OpenFiles) -> None:
     """Keep the keys on disk until canceled, because no restart could read the data without them."""
     while True:
-        await asyncio.sleep(WATCH_INTERVAL_S)
+        await asyncio.sleep(next_poll_s(WATCH_INTERVAL_S))
         if files.find_lost() is None:  # Otherwise the path may lead to another directory.
             await asyncio.to_thread(restore_keys, config, keyring)
