@@ -25,6 +25,7 @@ match, so that a stray slash in the pattern or in the key cannot disable it.
 
 from collections.abc import Iterable, Sequence
 from enum import Enum
+from functools import lru_cache
 from typing import Literal
 
 import msgspec
@@ -131,6 +132,7 @@ def matches(pattern: str, key: str) -> bool:
     return len(key_segments) == len(pattern_segments)
 
 
+@lru_cache(maxsize=1024)  # The review of a policy compares every pair of rules.
 def specificity(pattern: str) -> tuple[int, ...]:
     """Return a sort key that orders patterns from most to least specific."""
     return tuple(2 if s == "*" else 1 if s == "+" else 0 for s in pattern.split("/"))
