@@ -218,7 +218,8 @@ class SecureClient(CredentialMethods, AsyncOnly):
         """Read all keys that start with a prefix.
 
         The client lists the keys, and then reads up to 64 of them at a time. The blocking client
-        uses threads for that. Each request has its own timeout, and counts toward a token's `uses`.
+        uses threads for that, and fewer of them on a fast network. Each request has its own
+        timeout, and counts toward a token's `uses`.
 
         The result is not a snapshot, so it may contain only part of a transaction that commits
         during the call. A `watch` that was created before the call reports that transaction.

@@ -10,6 +10,7 @@ from unittest import mock
 import pytest
 
 from secure_store import Entry, Forbidden, NotFound, SecureClient, Trust, Unavailable
+from secure_store.client import concurrent_reads
 from secure_store.client.concurrent_reads import MAX_CONCURRENT_READS
 from store_support.cluster import DEADLINE_S
 from store_support.shared_pair import ADMIN_TOKEN, Store, running_store
@@ -103,13 +104,26 @@ def test_failed_read_gives_no_partial_result(get_prefix: GetPrefix) -> None:
         get_prefix("many/")
 
 
-def test_blocking_client_reads_concurrently(store: Store) -> None:
-    barrier = threading.Barrier(10, timeout=DEADLINE_S)
-    with before_each_read(lambda _: barrier.wait()), store.client() as client:
+def first_read_takes(duration_s: float) -> Any:
+    return mock.patch.object(concurrent_reads, "perf_counter", side_effect=[0, duration_s])
+
+
+def test_blocking_client_reads_concurrently_on_a_slow_network(store: Store) -> None:
+    barrier = threading.Barrier(9, timeout=DEADLINE_S)
+    wait_for_others = before_each_read(lambda key: key == KEYS[0] or barrier.wait())
+    with first_read_takes(0.04), wait_for_others, store.client() as client:
         assert list(client.get_prefix("many/00")) == KEYS[:10]
+
+
+def test_blocking_client_opens_no_further_connections_on_a_fast_network(store: Store) -> None:
+    threads = set()
+    record_thread = before_each_read(lambda _: threads.add(threading.current_thread()))
+    with first_read_takes(0.0004), record_thread, store.client() as client:
+        assert list(client.get_prefix("many/")) == KEYS
+    assert threads == {threading.current_thread()}
 
 
 def test_blocking_client_works_if_no_thread_can_start(store: Store) -> None:
     failure = mock.patch.object(threading.Thread, "start", side_effect=RuntimeError)
-    with failure, store.client() as client:
+    with first_read_takes(0.04), failure, store.client() as client:
         assert list(client.get_prefix("many/00")) == KEYS[:10]
