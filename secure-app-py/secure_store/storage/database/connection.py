@@ -46,6 +46,10 @@ WAL_BYTES = 4 << 20  # The data between two checkpoints (see space_upkeep.py), p
 MAX_IDLE_WAL_BYTES = 8 << 20
 # `vals` contains the values, `remembered` the responses cached for idempotency keys, `due` the
 # expiry index, and `staged` the rows of an incoming snapshot.
+#
+# A search in a table WITHOUT ROWID reads each row on its path in full, so values must not be stored
+# in one. A row of `keys` is large only with Vault's `custom_metadata`. With row IDs, reads of that
+# table would use an index, which the integrity check of 0.8.0 would not cover after a rollback.
 _SCHEMA = """
 CREATE TABLE IF NOT EXISTS meta (name TEXT PRIMARY KEY, sealed BLOB NOT NULL) WITHOUT ROWID;
 CREATE TABLE IF NOT EXISTS log (seq INTEGER PRIMARY KEY, sealed BLOB NOT NULL);
