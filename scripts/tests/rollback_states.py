@@ -154,27 +154,35 @@ class QueueFiles:
 
 
 class CacheFiles:
-    """The row with which a full table of write sessions records that it has dropped outcomes."""
+    """The row with which a full table of write sessions records that it has dropped outcomes.
+
+    There is also a large value in the table of values, which has row IDs and an index of its keys.
+    """
 
     KEYS = tuple(f"session{number}" for number in range(5 * MAX_SESSIONS))
+    LARGE_VALUE = "x" * 200_000
 
     async def write(self, cluster: Cluster) -> None:
-        def has_stored_row() -> bool:
+        def has_stored(text: bytes) -> bool:
             files = (path for path in cluster.views[2].data_dir.iterdir() if path.is_file())
-            return any(b"Too many recent writes" in path.read_bytes() for path in files)
+            return any(text in path.read_bytes() for path in files)
 
         for key in self.KEYS:
             await send(cluster, 0, f"/write?write_id={key:x<20}-1", {"key": key, "value": key})
+        await send(cluster, 0, "/write", {"key": "large", "value": self.LARGE_VALUE})
         # A node stores the row only when it receives the table from a peer.
         assert await cluster.nodes[2].terminate() == 0
         await send(cluster, 0, "/write", {"key": "missed", "value": 1})
         cluster.start(2)
         await cluster.ready(2)
+        has_stored_row = partial(has_stored, b"Too many recent writes")
         await until(has_stored_row, "the row of the dropped outcomes", poll_s=0.2)
+        assert has_stored(b"sqlite_autoindex_main_memory_1")
 
     async def check(self, cluster: Cluster, version: str | None) -> None:
         for number, key in enumerate(self.KEYS):
             assert (await send(cluster, number % 3, f"/read?key={key}"))["value"] == key
+        assert (await send(cluster, 0, "/read?key=large"))["value"] == self.LARGE_VALUE
 
 
 class StoreFiles:

@@ -174,10 +174,10 @@ def test_nearly_full_disk_evicts_instead_of_rejecting_writes(
     tmp_path: Path, caplog: pytest.LogCaptureFixture, size: int
 ) -> None:
     """Each value takes a page of 4 KiB, so the values would fill the disk below the limit."""
-    value, keys = "x" * 1_100, [f"key{number}" for number in range(2_400)]
+    value, keys = "x" * 2_100, [f"key{number}" for number in range(2_400)]
 
     async def script(cluster: Servers) -> None:
-        cluster.create(size, "--store_bytes=3000000", "--capacity=10")
+        cluster.create(size, "--store_bytes=6000000", "--capacity=10")
         for host in cluster.members:
             host.capacity_bytes = 8 << 20
         cluster.start_all()

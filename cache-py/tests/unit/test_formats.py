@@ -20,6 +20,8 @@ nodeA to nodeC had backups. `k0` to `k19` were set to 1 and saved. `k0` to `k9` 
 and the nodes were killed. `checksum_total.tar.xz` has the same history, and its databases also
 store the sum of their checksums. In `near_copies.tar.xz`, a client also held copies of all keys.
 `lifecycle.tar.xz` adds `directory.json`, the database's ID and the time of the latest write.
+In `value_table.tar.xz`, release 0.8.0 saved the first values, and the next start converted their
+table to one with row IDs.
 """
 
 import asyncio
@@ -203,7 +205,7 @@ async def test_stored_markers_detect_origin_rollback(tmp_path: Path, keeps_copie
     assert records_by_key == [Record(b"2.50", 2), Record(None, 2), Record(b"1", 1)]
 
 
-@pytest.mark.parametrize("name", ["checksums", "checksum_total", "near_copies", "lifecycle"])
+@pytest.mark.parametrize("name", ["checksums", "checksum_total", "near_copies", "lifecycle", "value_table"])
 async def test_directories_with_checksums_open_without_a_repair(tmp_path: Path, name: str) -> None:
     shutil.unpack_archive(FIXTURES / f"{name}.tar.xz", tmp_path)
     expected = {f"k{n}": Record(b"2", 2) if n < 10 else Record(b"1", 1) for n in range(20)}
@@ -213,6 +215,6 @@ async def test_directories_with_checksums_open_without_a_repair(tmp_path: Path, 
         memory, records = await _load_records(_config(tmp_path, node, url), keys)
         assert records == {key: expected[key] for key in keys}
         assert not memory.repairs
-        assert bool(memory.last_write_us) == (name == "lifecycle")
+        assert bool(memory.last_write_us) == (name in ("lifecycle", "value_table"))
         assert memory.epoch_file.has_lent == (name == "near_copies")
         assert memory.replication_file.state.views.loss is None

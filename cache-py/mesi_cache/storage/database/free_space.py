@@ -27,9 +27,9 @@ MARGIN = 1 / 3
 RESTART_MARGIN = 1 / 8
 MIN_MARGIN_BYTES = 2 << 20
 MAX_MARGIN_BYTES = 256 << 20
-ROW_WAL_BYTES = 16 << 10  # A row can change a page in its table, its checksums and two indexes.
+ROW_WAL_BYTES = 16 << 10  # A row changes about four pages of its table, checksums and indexes.
 DELETE_ROOM_BYTES = 256 << 10  # What a transaction that stores values leaves free.
-OVERFLOW_BYTES = 1 << 10  # A row of about this size takes an additional page of 4 KiB.
+OVERFLOW_BYTES = 1 << 10  # The allowance for the part of its last page that a row leaves unused.
 MIN_SHRINK_BYTES = 1 << 20
 MAX_SHRINK_BYTES = 8 << 20  # Per checkpoint, because the writer thread also syncs the log.
 MAX_REBUILD_BYTES = 32 << 20
@@ -94,19 +94,20 @@ def reclaim(connection: sqlite3.Connection, space: DiskSpace, *, expects_growth:
     if should_shrink or is_low:
         empty_wal(connection)  # Shrinking needs that space.
     if should_shrink:
-        with _if_possible():
+        with if_possible():
             _shrink(connection, space)
         empty_wal(connection)
 
 
 def empty_wal(connection: sqlite3.Connection) -> None:
     """Copy the WAL to the database and return its space, unless the file is busy or cannot grow."""
-    with _if_possible():
+    with if_possible():
         connection.execute("PRAGMA wal_checkpoint(TRUNCATE)").fetchall()
 
 
 @contextmanager
-def _if_possible() -> Iterator[None]:
+def if_possible() -> Iterator[None]:
+    """End the block without an error if the disk is full or the file is busy."""
     try:
         yield
     except sqlite3.OperationalError as e:

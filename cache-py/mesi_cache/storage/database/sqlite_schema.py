@@ -17,10 +17,13 @@ The tables are:
 # The names of tables and columns are part of the file format. Some differ from the Python names:
 # `owed.taken` is `PendingWriteBack.accepted`, `owed.again_ms` is `PendingWriteBack.retry_at_ms`,
 # and `retries.print` is the fingerprint of an idempotent write.
+#
+# Only a table with small rows may be WITHOUT ROWID. Its rows are the keys of its B-tree, so a
+# search reads each row on its path completely, including all overflow pages.
 SCHEMA = """
 CREATE TABLE IF NOT EXISTS main_memory (
-    key TEXT PRIMARY KEY, value BLOB, version INTEGER NOT NULL, expires_ms INTEGER NOT NULL
-) WITHOUT ROWID;
+    key TEXT UNIQUE NOT NULL, value BLOB, version INTEGER NOT NULL, expires_ms INTEGER NOT NULL
+);
 CREATE INDEX IF NOT EXISTS tombstones ON main_memory (version) WHERE value IS NULL;
 CREATE INDEX IF NOT EXISTS deadlines ON main_memory (expires_ms) WHERE expires_ms > 0;
 CREATE TABLE IF NOT EXISTS last_uses (key TEXT PRIMARY KEY, at_us INTEGER NOT NULL) WITHOUT ROWID;

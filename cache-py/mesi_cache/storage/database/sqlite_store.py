@@ -188,9 +188,11 @@ class SqliteFile:
             self._writer.execute("PRAGMA temp_store=MEMORY")  # For the journal of each statement.
             if not has_checksums:
                 self._create_or_migrate()
+            metadata = dict(self._writer.execute("SELECT name, value FROM about"))
+            if metadata["owner"] == owner:  # Another member's file is rejected below.
+                legacy.convert_value_table(self._writer, path, self.measure_space(path.parent))
             row_checksums.maintain_checksums(self._writer)
             self.rows = CurrentRows(self._writer)
-            metadata = dict(self._writer.execute("SELECT name, value FROM about"))
             self.commit_count = int(metadata.get("commits", "0"))  # See `progress_file.py`.
             self.database_id = metadata.get("id", "")
             self.log_start = LogStart.from_metadata(metadata)  # As of the start.

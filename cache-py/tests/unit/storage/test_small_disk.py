@@ -26,7 +26,7 @@ def disk(tmp_path: Path) -> Iterator[Path]:
         yield tmp_path / "disk"
 
 
-@pytest.mark.parametrize("value_bytes", [300, 1_100])
+@pytest.mark.parametrize("value_bytes", [300, 2_100])
 async def test_bulk_load_leaves_room_for_clear(disk: Path, value_bytes: int) -> None:
     """Scattered small values change many pages, and each larger one takes a page of its own."""
     async with nodes(1, disk, capacity=10) as (cache,):
