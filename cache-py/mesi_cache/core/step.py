@@ -79,9 +79,9 @@ class Step:
 
     The caller must pass the step to `Machine.finish`, and then execute the effects in this order.
 
-    1. `log`: Append these entries to the write log. None of the effects below may leave the node
-       until the entries are as durable as the flags require, because a grant or a response reveals
-       the write.
+    1. `log`: Append these entries to the write log. No effect that reveals one of these writes may
+       leave the node until the entries are as durable as the flags require (see
+       `node/commit_queue.py`).
     2. `send`: Send these messages. Pass those addressed to this member to `Machine.receive`,
        and those addressed to `CLIENTS` to `Machine.receive_for_clients`.
     3. `responses`: Deliver these to the waiting clients.

@@ -6,7 +6,7 @@ Read the modules in this order:
     node.py              Connects the parts below, and handles the events of the peer connections.
     client_calls.py      Starts reads and writes.
     executor.py          Executes the core's effects, with the safety checks of production.
-    commit_queue.py      Holds steps until the log is durable.
+    commit_queue.py      Holds what reveals a write until the log is durable.
     lifecycle/           Decides whether the data directory may be used.
     conflicts.py         Blocks calls while keys may have two homes.
     failover.py          Stores views and copies keys.

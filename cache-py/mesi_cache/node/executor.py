@@ -34,13 +34,7 @@ from mesi_cache.core.messages import CLIENTS, Message
 from mesi_cache.core.step import Found, Response, Step, Transition, Unavailable
 from mesi_cache.metrics import Metrics
 from mesi_cache.node.cluster_view import ClusterView
-from mesi_cache.node.commit_queue import (
-    COMMIT_TIMEOUT_MS,
-    CommitQueue,
-    fail_responses,
-    take_early_messages,
-    take_failures,
-)
+from mesi_cache.node.commit_queue import CommitQueue
 from mesi_cache.node.transition_log import TransitionLogger
 from mesi_cache.storage.integrity.damage import describe_remedy, fresh_start
 from mesi_cache.storage.main_memory import MainMemory
@@ -110,7 +104,6 @@ class StepExecutor(StorageListener):
         # Resolved when `calls` is empty. None until the shutdown waits for that.
         self._drained: asyncio.Future[None] | None = None
         self._commit_queue = CommitQueue()
-        self._overdue_timer: asyncio.TimerHandle | None = None  # Set while steps are queued.
         self._loopback: list[tuple[str, Message]] = []  # For this member or for `CLIENTS`.
         self._ready_records: list[tuple[str, LoadResult]] = []  # Loads that needed no I/O.
         self._draining_loopback = False  # Whether `_drain_loopback` is on the call stack.
@@ -158,7 +151,7 @@ class StepExecutor(StorageListener):
         self.execute(step)
 
     def execute(self, step: Step) -> None:
-        """Append the step's log entries, and release its other effects once they are durable."""
+        """Append the step's log entries, and release each other effect as soon as that is safe."""
         if self.is_halted:
             return
         try:
@@ -193,22 +186,10 @@ class StepExecutor(StorageListener):
         else:
             # A step without log entries may still reveal an earlier, uncommitted write.
             position = self._commit_queue.last_position
-        if position <= self._memory.log.committed:
-            self._release(step)
-            return
-        self._respond(take_failures(step))
-        for target, message in take_early_messages(step):
-            self._peers.send(target, message)
-        if self._memory.log.is_stalled:  # The stall may be long, and reads must continue.
-            self._release_around_stall(position, step)
-            return
-        if not self._commit_queue.add(position, step):
-            self._respond(fail_responses(step))
-            self._load(step)
-        elif self._overdue_timer is None:
-            loop = asyncio.get_running_loop()
-            self._overdue_timer = loop.call_later(COMMIT_TIMEOUT_MS / 1000, self._fail_overdue)
-        self.schedule_tick()
+        if position > self._memory.log.committed:
+            step = self._commit_queue.hold(position, step)
+        self._release(step)
+        self._drain_loopback()
 
     def _send_to_clients(self, step: Step) -> None:
         for session_id, message in step.to_clients:
@@ -219,22 +200,8 @@ class StepExecutor(StorageListener):
             else:
                 connection.send(message)
 
-    def _release_around_stall(self, position: int, step: Step) -> None:
-        """Release the effects of `step` that need not wait for a full disk, and queue the rest."""
-        independent = self._commit_queue.split_independent(step)
-        if step.log or step.send or step.has_background_work:
-            self._commit_queue.add(position, step)
-        self._release(independent)
-
-    def _fail_overdue(self) -> None:
-        """Fail calls that are stuck behind the log, so that each gets a response within 5 s."""
-        self._overdue_timer = None
-        self._respond(self._commit_queue.take_overdue(now_ms()))
-        if len(self._commit_queue):
-            self._overdue_timer = asyncio.get_running_loop().call_later(0.1, self._fail_overdue)
-
     def _release(self, step: Step) -> None:
-        """Execute the effects of `step` other than its log entries, which are already handled."""
+        """Execute the effects of `step` except its log entries. Call `_drain_loopback` next."""
         if step.send and self._transition_log.explains:
             for target, message in step.send:
                 self._transition_log.log_message(target, message)
@@ -253,8 +220,6 @@ class StepExecutor(StorageListener):
         if step.has_background_work:
             self._membership.execute(step)
             self._failover.execute(step)
-        if not self._draining_loopback:
-            self._drain_loopback()
 
     def _log_transitions(self, transitions: Sequence[Transition]) -> None:
         self._cluster_view.record(transitions)
@@ -295,6 +260,7 @@ class StepExecutor(StorageListener):
             if self.is_halted:
                 return
             self._release(step)
+        self._drain_loopback()  # All writes of one sync complete in one step.
 
     def on_loaded(self, records: Iterable[tuple[str, LoadResult]]) -> None:
         """Pass loaded records to the core."""
@@ -332,13 +298,11 @@ class StepExecutor(StorageListener):
         self._peers.set_epoch(epoch)
 
     def stop_waiting_for_log(self) -> None:
-        """Release the queued steps without their messages, because this member holds no key.
-
-        A client's response never reveals a write that the key's home has not committed.
-        """
+        """Release the queued steps without their messages, because this member holds no key."""
         self._commit_queue.discard_messages()
         for step in list(self._commit_queue.pop_committed(self._memory.log.appended)):
             self._release(step)
+        self._drain_loopback()
 
     def _drain_loopback(self) -> None:
         """Feed the core the messages that this member sent to itself, and any loaded records."""
@@ -442,9 +406,8 @@ class StepExecutor(StorageListener):
         self._respond([(token, Unavailable(False, STOPPING)) for token in self.calls])
         for connection in list(self.near_connections.values()):
             connection.close()
-        for timer in (self._timer, self._overdue_timer):
-            if timer is not None:
-                timer.cancel()
+        if self._timer is not None:
+            self._timer.cancel()
         self._timer_at_ms = float("-inf")  # Keeps `schedule_tick` from starting another timer.
 
 

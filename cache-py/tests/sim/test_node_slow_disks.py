@@ -105,6 +105,40 @@ def test_single_node_with_hung_disk_responds_within_five_seconds(tmp_path: Path)
     simulate(tmp_path, script)
 
 
+@pytest.mark.parametrize("hung_index", [0, 1, 2])
+def test_sync_delays_only_the_keys_that_it_covers(tmp_path: Path, hung_index: int) -> None:
+    """The pause is too short for a failover. The keys of node 0 have both others as backups."""
+
+    async def script(cluster: Servers) -> None:
+        hosts = await cluster.start(3)
+        hung = hosts[hung_index]
+        keys = cluster.keys_at(hosts[0], 20)
+        async with cluster.client() as cache:
+            await cache.set_many(dict.fromkeys(keys, "old"))
+            hung.hang_disk()
+            writes = {key: asyncio.ensure_future(cache.set(key, "new")) for key in keys[1:]}
+            await asyncio.sleep(0.1)
+            reads = {
+                (key, host): asyncio.ensure_future(cluster.request(host, f"/read?key={key}"))
+                for key in keys
+                for host in hosts
+            }
+            await asyncio.sleep(0.1)
+            waiting = {key for key, write in writes.items() if not write.done()}
+            assert waiting
+            assert (waiting == {*writes}) == (hung is hosts[0])
+            for (key, _), read in reads.items():
+                if key not in waiting:
+                    assert read.done()
+                if read.done():
+                    is_durable = key in writes and key not in waiting
+                    assert read.result()[1]["value"] == ("new" if is_durable else "old")
+            end_fault(hung)
+            await asyncio.gather(*writes.values(), *reads.values())
+
+    simulate(tmp_path, script)
+
+
 def test_member_that_restarts_with_an_unsaved_view_loses_nothing(tmp_path: Path) -> None:
     async def script(cluster: Servers) -> None:
         hosts, data = await cluster.start(3, "--fsync=always"), Dataset(cluster)

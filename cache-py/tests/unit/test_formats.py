@@ -205,7 +205,9 @@ async def test_stored_markers_detect_origin_rollback(tmp_path: Path, keeps_copie
     assert records_by_key == [Record(b"2.50", 2), Record(None, 2), Record(b"1", 1)]
 
 
-@pytest.mark.parametrize("name", ["checksums", "checksum_total", "near_copies", "lifecycle", "value_table"])
+@pytest.mark.parametrize(
+    "name", ["checksums", "checksum_total", "near_copies", "lifecycle", "value_table"]
+)
 async def test_directories_with_checksums_open_without_a_repair(tmp_path: Path, name: str) -> None:
     shutil.unpack_archive(FIXTURES / f"{name}.tar.xz", tmp_path)
     expected = {f"k{n}": Record(b"2", 2) if n < 10 else Record(b"1", 1) for n in range(20)}

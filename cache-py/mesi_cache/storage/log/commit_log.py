@@ -108,7 +108,11 @@ class CommitLog:
         """Sync the log every `--flush_ms`, or immediately if a write is waiting for it."""
         write_log = self._active
         while write_log is not None:
-            await wait_and_clear(self._sync_requested, self._flush_interval_s)
+            if self._commit_point is CommitPoint.SYNC and not write_log.has_backlog:
+                await self._sync_requested.wait()  # Each write requests its sync.
+                self._sync_requested.clear()
+            else:
+                await wait_and_clear(self._sync_requested, self._flush_interval_s)
             if write_log.has_backlog:
                 if not write_log.flush_backlog():
                     continue
