@@ -47,5 +47,6 @@ REDIS: Final = Peer(
     "Redis", "redis-server", "On Debian, run: apt-get install redis-server", ("redis",)
 )
 REPLICATED_REDIS: Final = replace(REDIS, title="Redis with a replica")
+SYNCED_REDIS: Final = replace(REDIS, title="Redis with a replica and `always`")
 DJANGO_REDIS: Final = replace(REDIS, title="`RedisCache`")
 VAULT: Final = Peer("Vault", "vault", "Install conda-forge's vault and add it to PATH.", ("hvac",))

@@ -20,7 +20,16 @@ from testkit.bench.drivers import (
 )
 from testkit.bench.drivers.release import Released
 from testkit.bench.load import Driver
-from testkit.bench.peers import DJANGO_REDIS, ETCD, RABBITMQ, REDIS, REPLICATED_REDIS, VAULT, Peer
+from testkit.bench.peers import (
+    DJANGO_REDIS,
+    ETCD,
+    RABBITMQ,
+    REDIS,
+    REPLICATED_REDIS,
+    SYNCED_REDIS,
+    VAULT,
+    Peer,
+)
 from testkit.bench.processes import PROCESSES
 
 BURST_TASKS: Final = 1000
@@ -149,9 +158,12 @@ def _define_worker_workloads() -> Iterator[Workload]:
 
 
 def _define_cache_workloads() -> Iterator[Workload]:
-    yield from _define("cache-set", "Cache `set`", cache.set_key, redis.set_key, REDIS)
+    title, counts = "Cache `set`", (1, 40)
+    yield from _define("cache-set", title, cache.set_key, redis.set_key, REDIS)
+    synced = partial(redis.set_key_and_wait, flags=redis.SYNC_FLAGS)
+    yield from _define("cache-durable", title, cache.set_key, synced, SYNCED_REDIS, counts)
     unsynced = partial(cache.set_key, flags=["--fsync=interval"])
-    yield from _define("cache-syncs", "Cache `set`", cache.set_key, unsynced, "Our `interval`")
+    yield from _define("cache-syncs", title, cache.set_key, unsynced, "Our `interval`", counts)
     title = "Cache `set`, `interval`"
     yield from _define("cache-interval", title, unsynced, redis.set_key, REDIS)
     yield from _define("cache-replica", title, unsynced, redis.set_key_and_wait, REPLICATED_REDIS)
