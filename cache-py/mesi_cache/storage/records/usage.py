@@ -24,7 +24,7 @@ from mesi_cache.storage.store import (
 )
 
 KEY_OVERHEAD_BYTES = 100  # Counted for each key, so that the limit also bounds the number of keys.
-MAX_DISK_FACTOR = 5  # Bytes of disk for each counted one. A value of 1 KB takes a page of 4 KiB.
+MAX_DISK_FACTOR = 5  # Bytes of disk for each counted one. A row has four copies of its key.
 _OVERSIZED_US = -1  # Replaces the last use of a value that can never fit, so that it goes first.
 
 type _Entry = tuple[int, int, int]  # The last use, the counted size and the expiry time.
