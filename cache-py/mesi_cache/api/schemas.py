@@ -9,7 +9,13 @@ from msgspec import Meta
 from multidict import MultiMapping
 
 from mesi_cache.core import records
-from mesi_cache.core.stored_form import MAX_DIGITS, MAX_KEY_BYTES, MAX_PREFIX_BYTES, UNREADABLE
+from mesi_cache.core.stored_form import (
+    MAX_DIGITS,
+    MAX_KEY_BYTES,
+    MAX_PREFIX_BYTES,
+    UNREADABLE,
+    has_long_digit_run,
+)
 from mesi_cache.validation import HEADER_SAFE_TEXT, MAX_BATCH
 from mesi_cache.vendor.nodekit.formats import encoding
 from mesi_cache.vendor.nodekit.http import json_body
@@ -37,12 +43,8 @@ type Version = Annotated[int, Meta(ge=0, le=1 << 62)]
 type KeyOperation = tuple[str, records.Operation]
 _WRITE_ID = re.compile(WRITE_ID_PATTERN)
 _ONLY_WRITE_ID = re.compile(rf"/[a-z]+\?write_id={WRITE_ID_PATTERN}")
-_DIGITS_TO_ZERO = bytes.maketrans(b"123456789", b"000000000")
-# Searching for a long run of digits first lets most values skip the slower regex. Every digit is
-# translated to "0" beforehand, so a substring search finds any such run.
-_LONG_DIGIT_RUN = b"0" * (MAX_DIGITS + 1)
 # Matches an integer with too many digits, but not the integer part of a float.
-_LONG_INTEGER = re.compile(rb"(?:^|[,:\[])-?\d{%d,}+(?![.eE])" % len(_LONG_DIGIT_RUN))
+_LONG_INTEGER = re.compile(rb"(?:^|[,:\[])-?\d{%d,}+(?![.eE])" % (MAX_DIGITS + 1))
 
 
 class Write(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
@@ -285,11 +287,7 @@ def compact(value: msgspec.Raw, field: str = "value") -> bytes:
             )
             raise ApiError(400, "Invalid field", field=field, detail=detail) from None
         raise ApiError(400, "Invalid JSON", field=field, detail=str(e)) from None
-    if (
-        len(compacted) > MAX_DIGITS
-        and _LONG_DIGIT_RUN in compacted.translate(_DIGITS_TO_ZERO)
-        and _LONG_INTEGER.search(json_body.strip_strings(compacted))
-    ):
+    if has_long_digit_run(compacted) and _LONG_INTEGER.search(json_body.strip_strings(compacted)):
         detail = f"An integer has more than {MAX_DIGITS} digits"
         raise ApiError(400, "Invalid JSON", field=field, detail=detail)
     if compacted == UNREADABLE:

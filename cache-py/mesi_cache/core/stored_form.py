@@ -32,6 +32,8 @@ UNSAFE_KEY_REASON = (
 _BYTES_START, _BYTES_END = b'{"$mesi_bytes":"', b'"}'
 _BEGINNING_BYTES = 220
 _UNSAFE_SEGMENT = re.compile(r"(?:^|[/\\])\.{0,2}(?:[/\\;]|\Z)")
+_DIGITS_TO_ZERO = bytes.maketrans(b"123456789", b"000000000")
+_LONG_DIGIT_RUN = b"0" * (MAX_DIGITS + 1)
 
 
 def shorten_key(key: str) -> str:
@@ -70,3 +72,11 @@ def unwrap_bytes(text: bytes) -> bytes | None:
         return a2b_base64(text[len(_BYTES_START) : -len(_BYTES_END)], strict_mode=True)
     except ValueError:  # The object has further members, or its string is not base64.
         return None
+
+
+def has_long_digit_run(text: bytes) -> bool:
+    """Return whether `text` has more than `MAX_DIGITS` digits in a row.
+
+    This lets most values skip the much slower regular expressions that find huge integers.
+    """
+    return len(text) > MAX_DIGITS and _LONG_DIGIT_RUN in text.translate(_DIGITS_TO_ZERO)

@@ -25,16 +25,19 @@ class Difference(NamedTuple):
 
 def find_difference(copy: Any, original: Any) -> Difference | None:
     """Return None if `copy` has the same types and values as `original`, recursively."""
+    # This runs for each item of a result, so it avoids the creation of unions for `isinstance`.
     cls: Any = type(original)
     if type(copy) is not cls:
         return Difference("", cls)
     if cls in _SIMPLE_TYPES:
         is_same = copy == original
-    elif isinstance(original, float | decimal.Decimal):
+    elif cls is float and original and copy == original:  # A conversion to text is slow.
+        is_same = True
+    elif isinstance(original, (float, decimal.Decimal)):
         is_same = str(copy) == str(original)  # This distinguishes -0.0 from 0.0, and accepts NaN.
-    elif isinstance(original, datetime.datetime | datetime.time):
+    elif isinstance(original, (datetime.datetime, datetime.time)):
         is_same = _is_same_time(copy, original)
-    elif isinstance(original, set | frozenset):
+    elif isinstance(original, (set, frozenset)):
         items = {item: item for item in copy}
         is_same = copy == original and not any(
             find_difference(items[item], item) for item in original
@@ -46,7 +49,7 @@ def find_difference(copy: Any, original: Any) -> Difference | None:
 
 def _compare_containers(copy: Any, original: Any) -> Difference | None:
     cls: Any = type(original)
-    if isinstance(original, list | tuple | deque):
+    if isinstance(original, (list, tuple, deque)):
         if len(copy) == len(original):
             return _compare_items("[{}]", range(len(copy)), copy, original)
     elif isinstance(original, dict):

@@ -22,7 +22,7 @@ from typing import Any
 import msgspec
 from msgspec import UNSET, UnsetType
 
-from mesi_cache.core.stored_form import MAX_DIGITS
+from mesi_cache.core.stored_form import MAX_DIGITS, has_long_digit_run
 from mesi_cache.memoize.equivalence import Difference, find_difference
 from mesi_cache.memoize.fields import resolve_annotations
 from mesi_cache.memoize.type_hash import hash_type
@@ -151,7 +151,8 @@ class ResultCodec:
                     differences.append(difference)
                 elif copy is not UNSET:
                     text = candidate
-                    if not _HUGE_INTEGER.search(text):  # The HTTP API needs those tagged.
+                    # The HTTP API needs huge integers tagged.
+                    if not (has_long_digit_run(text) and _HUGE_INTEGER.search(text)):
                         break
         if text is not None:
             return text

@@ -5,7 +5,10 @@ That would change the output of `model_dump(exclude_unset=True)`.
 """
 
 from collections.abc import Iterable, Iterator
+from contextlib import suppress
 from typing import Any
+
+import msgspec
 
 from mesi_cache.memoize.arguments import SCALARS
 from mesi_cache.memoize.fields import field_names
@@ -13,6 +16,9 @@ from mesi_cache.memoize.fields import field_names
 
 def list_unset_fields(result: Any) -> list[list[str]]:
     """Return the unset fields of each model in `result`, or an empty list if there are none."""
+    with suppress(TypeError, ValueError, OverflowError):
+        msgspec.json.encode(result)  # This fails if there is a model, and is faster than a search.
+        return []
     unset_fields = [
         sorted(type(model).model_fields.keys() - model.model_fields_set)
         for model in _find_models(result)

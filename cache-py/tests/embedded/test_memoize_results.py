@@ -8,11 +8,13 @@ import math
 from collections import Counter, OrderedDict, defaultdict, namedtuple
 from decimal import Decimal
 from typing import Any, NamedTuple
+from unittest import mock
 from zoneinfo import ZoneInfo
 
 import pytest
 from msgspec import UNSET
 
+from mesi_cache.memoize.equivalence import find_difference
 from mesi_cache.memoize.results import ResultCodec
 from mesi_cache.memoize.type_hash import hash_type
 from mesi_cache.serializers import PickleSerializer
@@ -118,6 +120,24 @@ def test_invalid_stored_result_is_a_miss(text: bytes) -> None:
 class Report:
     title: str
     meta: dict[str, Any]
+
+
+def test_ordinary_records_skip_the_slow_searches() -> None:
+    result = [Animal(f"{number:0300}") for number in range(10)]
+    with (
+        mock.patch("mesi_cache.memoize.unset_fields._find_models") as find_models,
+        mock.patch("mesi_cache.memoize.results._HUGE_INTEGER") as huge_integer,
+    ):
+        assert round_trip(result, list[Animal]) == result
+    assert not find_models.mock_calls
+    assert not huge_integer.mock_calls
+
+
+@pytest.mark.parametrize(("copy", "original"), [(0.0, -0.0), (1.5, 2.5), (1.0, 1), (math.nan, 1.0)])
+def test_floats_must_be_identical(copy: float, original: float) -> None:
+    assert find_difference(copy, original)
+    assert find_difference(original, copy)
+    assert not find_difference(copy, copy)
 
 
 def test_error_names_the_item_that_would_change() -> None:
