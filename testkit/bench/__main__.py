@@ -17,6 +17,9 @@ counts only successful calls, whereas their p99 includes the failed ones.
 * full-queue: Eight clients with `timeout=10` each produce in a loop. The queue has a `max_length`
   of 100, and its one consumer takes 20 ms for a message. A call can time out only in a turn of more
   than 10 s.
+
+`python -m testkit.bench wide` instead measures how the cost of every public operation grows with
+its input and with the stored data. It has its own --help.
 """
 
 import argparse
@@ -34,6 +37,7 @@ from testkit.bench.page import END_MARKER, PageTable
 from testkit.bench.peers import Peer
 from testkit.bench.runs import run_comparisons, run_sustained
 from testkit.bench.servers import HAS_PROC, Testbed
+from testkit.bench.wide import cli as wide
 from testkit.bench.workloads import (
     PUBLISHED,
     SUSTAINED_NAMES,
@@ -198,6 +202,9 @@ def find_installed_peers(workloads: Sequence[Workload]) -> tuple[set[Peer], list
 
 def main(argv: Sequence[str] | None = None) -> None:
     """Run the benchmark."""
+    argv = sys.argv[1:] if argv is None else argv
+    if argv and argv[0] == "wide":
+        sys.exit(wide.main(argv[1:]))
     arguments = parse_arguments(argv)
     workloads, seconds = arguments.workloads, arguments.seconds
     if arguments.sustained and not HAS_PROC:
@@ -242,8 +249,6 @@ def main(argv: Sequence[str] | None = None) -> None:
             runs=arguments.runs,
             peers=peers,
         )
-    # Treat SIGTERM like Ctrl-C, so that the servers' data directories are deleted.
-    signal.signal(signal.SIGTERM, signal.default_int_handler)
     try:
         asyncio.run(run)
     except HistoryError as error:
@@ -251,4 +256,6 @@ def main(argv: Sequence[str] | None = None) -> None:
 
 
 if __name__ == "__main__":
+    # Treat SIGTERM like Ctrl-C, so that the servers' data directories are deleted.
+    signal.signal(signal.SIGTERM, signal.default_int_handler)
     main()

@@ -4,6 +4,7 @@ import asyncio
 import os
 import sys
 import tempfile
+import time
 from collections.abc import AsyncIterator, Callable, Iterator, Mapping, Sequence
 from contextlib import asynccontextmanager, contextmanager, suppress
 from dataclasses import dataclass
@@ -93,10 +94,20 @@ class Testbed:
                 cluster.close()
 
     @asynccontextmanager
-    async def run_service(self, name: str, *extra_flags: str) -> AsyncIterator[Cluster]:
-        """Run a cluster of one of the four services with its default settings."""
+    async def run_service(
+        self, name: str, *extra_flags: str, size: int | None = None, prelude: str = ""
+    ) -> AsyncIterator[Cluster]:
+        """Run a cluster of one of the four services with its default settings.
+
+        Args:
+            name: Short name of the service.
+            *extra_flags: Further flags for each node.
+            size: Number of nodes. The default is that of the service's layout.
+            prelude: Python code that each node runs before it starts.
+        """
         layout = LAYOUTS[name]
-        program = f"import sys, {layout.package}.server as s; sys.exit(s.main(sys.argv[1:]))"
+        start = f"import sys, {layout.package}.server as s; sys.exit(s.main(sys.argv[1:]))"
+        program = f"{prelude}\n{start}"
 
         def command(view: NodeView) -> list[str]:
             flags = layout.flags(layout.nodes[view.index], view)
@@ -104,7 +115,7 @@ class Testbed:
 
         with self.prepare_cluster(
             command,
-            len(layout.nodes),
+            size or len(layout.nodes),
             channels=layout.channels,
             env={"PYTHONPATH": os.pathsep.join(IMPORT_PATHS)},
             scheme=layout.scheme,
@@ -140,12 +151,9 @@ def read_cpu_s(cluster: Cluster) -> float:
     """Return the user and system CPU time of all nodes, or 0 on systems other than Linux."""
     if not HAS_PROC:
         return 0
-    ticks = 0
-    for node in cluster.nodes:
-        # The command name may contain spaces, so count the fields from its closing parenthesis.
-        fields = Path(f"/proc/{node.pid}/stat").read_text().rpartition(")")[2].split()
-        ticks += int(fields[11]) + int(fields[12])
-    return ticks / os.sysconf("SC_CLK_TCK")
+    # This is the clock ID that clock_getcpuclockid(3) returns, which `time` lacks. The clock counts
+    # nanoseconds, whereas /proc/PID/stat counts ticks of 10 ms.
+    return sum(time.clock_gettime(~node.pid << 3 | 2) for node in cluster.nodes)
 
 
 def read_memory_mib(pid: int) -> float:

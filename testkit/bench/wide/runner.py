@@ -1,0 +1,159 @@
+"""The measurement of a service's rows along each axis."""
+
+import asyncio
+import statistics
+import time
+from collections.abc import Sequence
+from contextlib import AsyncExitStack
+from dataclasses import dataclass, field
+from functools import partial
+from typing import Final
+
+from testkit.bench.servers import Testbed, read_memory_mib
+from testkit.bench.wide import usage
+from testkit.bench.wide.case import Case
+from testkit.bench.wide.growth import MAX_EXCESS, Growth
+from testkit.bench.wide.session import CallFailed, Session
+from testkit.bench.wide.table import FACTOR, SMALL_BYTES, Axis, Row, Service
+from testkit.bench.wide.usage import Usage
+from testkit.cluster.client_calls import resolve
+
+MAX_ROUNDS: Final = 15
+MIN_ROUNDS: Final = 3
+CONFIRMATIONS: Final = 2  # How often a high excess is measured further before it is reported.
+ROW_TIMEOUT_S: Final = 300
+
+
+@dataclass(slots=True)
+class Runner:
+    """A run of the benchmark, with its results so far.
+
+    Attributes:
+        interfaces: The interfaces to measure.
+        scale: The factor for all usual sizes and counts.
+        seconds: How long the calls for one line of the table are repeated, within the limits on the
+            rounds. With 0, there is a single round, whose figures mean nothing.
+        growths: The lines of the table.
+        idle_nodes: For each node with unrelated data, its service, axis, quantity, share of a core
+            and resident memory in MiB.
+        failures: A description of each failed row.
+    """
+
+    interfaces: set[str]
+    scale: float
+    seconds: float
+    growths: list[Growth] = field(default_factory=list)
+    idle_nodes: list[tuple[str, Axis, int, float, float]] = field(default_factory=list)
+    failures: list[str] = field(default_factory=list)
+    _idle_share: float = 0  # That of the current axis's first node, which has the least data.
+
+    def _scale(self, usual: int) -> int:
+        return max(round(usual * self.scale), 2)
+
+    def _list_quantities(self, usual: int) -> tuple[int, int, int]:
+        """Return the smallest, the usual and the large quantity."""
+        return 1, self._scale(usual), self._scale(usual) * FACTOR
+
+    async def measure_axis(self, service: Service, rows: Sequence[Row], axis: Axis) -> None:
+        """Measure some rows of a service on new nodes.
+
+        Each quantity has its own session, because a large call can change the state of its
+        connection. With unrelated data, each also has its own node, so that they can take turns.
+        """
+        usual = service.entries if axis is Axis.ENTRIES else service.bulk_bytes
+        async with AsyncExitStack() as stack:
+            run_node = partial(Testbed(settle_s=0).run_service, size=1, prelude=usage.TRACER)
+            sessions: list[Session] = []
+            for quantity in self._list_quantities(usual):
+                if axis.is_unrelated or not sessions:
+                    cluster = await stack.enter_async_context(run_node(service.layout))
+                sessions.append(await stack.enter_async_context(Session(service.layout, cluster)))
+                if axis.is_unrelated:
+                    await self._add_unrelated(service, axis, quantity, sessions[-1])
+            if self.seconds:
+                self._idle_share = await usage.measure_idle_share(sessions[0].cluster)
+            for row in rows:
+                await self._measure_row(service, row, axis, sessions, usual)
+
+    async def _add_unrelated(
+        self, service: Service, axis: Axis, quantity: int, session: Session
+    ) -> None:
+        count = quantity if axis is Axis.ENTRIES else self._scale(service.entries)
+        entries = Case(session, "entries", SMALL_BYTES, count)
+        await session.enter_async_context(entries.cleanups)
+        await service.add_entries(entries)
+        if axis is Axis.BULK:
+            await service.add_bulk(
+                Case(session, "bulk", quantity, self._scale(service.bulk_values))
+            )
+        if self.seconds and quantity > 1:
+            await asyncio.sleep(usage.IDLE_SAMPLE_S)  # The node may still be writing the data.
+            share = await usage.measure_idle_share(session.cluster)
+            memory_mib = read_memory_mib(session.cluster.nodes[0].pid)
+            self.idle_nodes.append((service.name, axis, quantity, share, memory_mib))
+
+    async def _measure_row(
+        self, service: Service, row: Row, axis: Axis, sessions: Sequence[Session], usual: int
+    ) -> None:
+        """Add a line for each interface of a row, or a failure."""
+        need, count_need = row.needs[axis], row.needs.get(Axis.COUNT)
+        quantities = self._list_quantities(usual if axis.is_unrelated else need.usual)
+        cases = []
+        for session, quantity in zip(sessions, quantities, strict=True):
+            size, count = SMALL_BYTES, self._scale(count_need.usual) if count_need else 1
+            if not axis.is_unrelated:
+                size, count = (quantity, 1) if axis is Axis.SIZE else (size, quantity)
+            cases.append(Case(session, row.name, size, count))
+        cases = cases if need.is_linear else cases[1:]
+        name, step = f"{service.name}.{row.name}", "setup"
+        try:
+            async with asyncio.timeout(ROW_TIMEOUT_S), AsyncExitStack() as stack:
+                for case in cases:
+                    stack.push_async_callback(lambda case: resolve(service.clean(case)), case)
+                    await stack.enter_async_context(case.cleanups)
+                    case.shared = await resolve(row.setup(case))
+                for step in filter(self.interfaces.__contains__, row.calls):
+                    line = partial(Growth, name, step, axis, quantities[1])
+                    self.growths.append(await self._measure_line(row, step, cases, line))
+                step = "cleanup"
+        except Exception as error:  # noqa: BLE001 - the command reports it, and exits with 1
+            self.failures.append(f"{name}, {step}, {axis.value}: {error!r}")
+
+    async def _measure_line(
+        self, row: Row, interface: str, cases: Sequence[Case], line: partial[Growth]
+    ) -> Growth:
+        """Let the cases take turns, so that a change of the machine's speed affects all alike."""
+
+        async def prepare(case: Case) -> usage.Call:
+            case.interface, case.client = interface, await case.session.get_client(interface)
+            case.new_name = case.create_name()
+            case.prepared = await resolve(row.prepare(case))
+
+            async def call() -> None:
+                if not (result := await resolve(row.calls[interface](case))) and row.finds:
+                    raise CallFailed(f"the call has found nothing, and returned {result!r}")
+
+            return call
+
+        cpu_s: list[list[Usage]] = [[] for _ in cases]
+        memory_bytes: list[list[Usage]] = [[] for _ in cases]
+        for case in cases if self.seconds else ():  # The first call connects, and fills caches.
+            await (await prepare(case))()
+        for _ in range(1 + CONFIRMATIONS):
+            deadline_s = time.monotonic() + self.seconds
+            for rounds in range(1, MAX_ROUNDS + 1):
+                for case, samples in zip(cases, cpu_s, strict=True):
+                    call = await prepare(case)
+                    samples.append(await usage.measure_cpu(case.session, call, self._idle_share))
+                if not self.seconds or (rounds >= MIN_ROUNDS and time.monotonic() > deadline_s):
+                    break
+            for case, samples in zip(cases, memory_bytes, strict=True):
+                samples.append(await usage.measure_memory(case.session, await prepare(case)))
+            growth = line(list(map(_find_median, cpu_s)), list(map(_find_median, memory_bytes)))
+            if not self.seconds or growth.excess <= MAX_EXCESS:
+                break
+        return growth
+
+
+def _find_median(samples: Sequence[Usage]) -> Usage:
+    return Usage(*map(statistics.median_low, zip(*samples, strict=True)))

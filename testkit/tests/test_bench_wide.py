@@ -1,0 +1,206 @@
+"""`python -m testkit.bench wide`. No test depends on a measured speed."""
+
+import dataclasses
+import subprocess
+import sys
+from collections.abc import Iterator
+from types import CodeType, FunctionType
+
+import click
+import pytest
+
+from testkit.bench import servers
+from testkit.bench.__main__ import main
+from testkit.bench.servers import import_service
+from testkit.bench.wide import cli
+from testkit.bench.wide.growth import Growth, compute_excess, format_table
+from testkit.bench.wide.services import SERVICES, cache
+from testkit.bench.wide.table import Axis, Row
+from testkit.bench.wide.usage import Usage
+from testkit.cluster.client_calls import public_methods
+from testkit.fixtures.services import LAYOUTS
+from testkit.sim.loading import ROOT
+
+linux_only = pytest.mark.skipif(not servers.HAS_PROC, reason="reads /proc")
+each_service = pytest.mark.parametrize("service", SERVICES, ids=lambda service: service.name)
+
+CLASSES = {
+    "lock": ("LockClient", "Lock", "LockHandle"),
+    "queue": ("QueueClient", "Message"),
+    "cache": ("CacheClient", "Memoized"),
+    "store": ("SecureClient",),
+}
+# The methods, routes and commands that have no row, by the reason.
+EXEMPTIONS = {
+    "sends no request": (
+        "close, inner, reset_state, locked, wait_lost, key, context, "
+        "init, cert, key make, token bootstrap, token create, token list, token revoke"
+    ),
+    "is the common part of methods that have rows": "ask, rows",
+    "serves a static file": "GET /, GET /docs, GET /openapi.json, GET /page/{file}",
+    "runs until it is stopped": "serve, dev, witness, watch, GET /events",
+    "is measured through the clients or the command": (
+        "GET /stream, GET /watch, POST /admin/restore"
+    ),
+    "needs a stopped node, a new cluster or a fault": (
+        "doctor, restore, recover, quarantine, POST /admin/recover"
+    ),
+    "needs several nodes": (
+        "members add, members remove, join, leave, transfer, promote, POST /admin/members, "
+        "POST /admin/join, POST /admin/leave, POST /admin/transfer, POST /admin/promote, "
+        "POST /cancel, GET /audit/anchors"
+    ),
+    "works only once on the same data": (
+        "adopt_tokens, token adopt, POST /tokens/adopt, audit archive"
+    ),
+    "starts a rewrite of all data in the background": "key rotate, POST /admin/rotate",
+}
+EXEMPT = {name for names in EXEMPTIONS.values() for name in names.split(", ")}
+
+
+def list_words(code: CodeType, function: FunctionType) -> Iterator[object]:
+    """Yield the names and constants in some code, and in the table's helpers that it calls."""
+    for word in (*code.co_names, *code.co_consts):
+        yield word
+        if isinstance(word, CodeType):
+            yield from list_words(word, function)
+    for name in code.co_names:
+        helper = function.__globals__.get(name)
+        if isinstance(helper, FunctionType) and helper.__globals__ is function.__globals__:
+            yield from list_words(helper.__code__, helper) if helper is not function else ()
+
+
+def find_unmeasured(service, interface, operations) -> set[str]:
+    """Return the operations that no measured call of an interface names."""
+    calls = [row.calls[interface] for row in service.rows if interface in row.calls]
+    return set(operations) - {word for call in calls for word in list_words(call.__code__, call)}
+
+
+def list_methods(service, interface) -> set[str]:
+    package = LAYOUTS[service.layout].package
+    module = import_service(package + ".blocking" * (interface == "blocking"))
+    classes = [getattr(module, name) for name in CLASSES[service.name] if hasattr(module, name)]
+    return public_methods(*classes)
+
+
+def list_commands(command, words=()) -> Iterator[str]:
+    command = command.load() if hasattr(command, "load") else command
+    if isinstance(command, click.Group):
+        for name, subcommand in command.commands.items():
+            yield from list_commands(subcommand, (*words, name))
+    else:
+        yield " ".join(words)
+
+
+@each_service
+@pytest.mark.parametrize("interface", ["asyncio", "blocking"])
+def test_each_client_method_has_a_row(service, interface):
+    # A decorator's result is measured, so the call of `memoize` itself is a preparation.
+    methods = list_methods(service, interface) - {"memoize"}
+    assert find_unmeasured(service, interface, methods) - EXEMPT == set()
+
+
+@each_service
+def test_each_command_has_a_row(service):
+    program = import_service(f"{LAYOUTS[service.layout].package}.cli.main").main
+    assert find_unmeasured(service, "command", list_commands(program)) - EXEMPT == set()
+
+
+@each_service
+@pytest.mark.cluster
+async def test_each_route_has_a_row(service):
+    async with (
+        servers.Testbed(settle_s=0).run_service(service.layout, size=1) as cluster,
+        cluster.client(0) as client,
+    ):
+        paths = (await client.get("/openapi.json")).json["paths"]
+    routes = [f"{method.upper()} {path}" for path in paths for method in paths[path]]
+    assert find_unmeasured(service, "http", routes) - EXEMPT == set()
+
+
+def test_rows_have_distinct_names():
+    names = [f"{service.name}.{row.name}" for service in SERVICES for row in service.rows]
+    assert [len(cli.select_rows(name)) for name in names] == [1] * len(names)
+
+
+@pytest.mark.parametrize(
+    ("costs", "excess"),
+    [
+        ((5, 5), 1),
+        ((5, 50), 10),
+        ((1, 11, 101), 1),
+        ((1, 11, 1001), 9.91),
+        ((100, 150, 1200), 2),  # The cost grows less than tenfold, but its variable part more.
+        ((100, 99, 110), 0.4),  # The first two costs differ only by noise.
+    ],
+)
+def test_excess_compares_the_growth_with_the_need(costs, excess):
+    assert compute_excess(costs, noise=0) == pytest.approx(excess, abs=0.01)
+
+
+def test_table_has_the_worst_line_first_and_marks_the_figure():
+    def create_growth(row, interface, node_s, client_s):
+        cpu_s = [Usage(0.01, 0.01), Usage(node_s, client_s)]
+        return Growth(row, interface, Axis.BULK, 2000, cpu_s, [Usage(1024, 2048)] * 2)
+
+    growths = [
+        create_growth("a", "vault", 0.01, 0.5),  # The client of another project does not count.
+        create_growth("b", "asyncio", 0.01, 0.03),
+        create_growth("c", "http", 0.1, 0.01),
+    ]
+    assert format_table(growths).splitlines()[2:] == [
+        "| **9.8** | c | http | bulk 2,000 | constant | **10 → 100** | 10 → 10 | 1.0 → 1.0 | 2.0 → 2.0 |",  # noqa: E501
+        "| **3.0** | b | asyncio | bulk 2,000 | constant | 10 → 10 | **10 → 30** | 1.0 → 1.0 | 2.0 → 2.0 |",  # noqa: E501
+        "| 1.0 | a | vault | bulk 2,000 | constant | 10 → 10 | 10 → 500 | 1.0 → 1.0 | 2.0 → 2.0 |",
+    ]
+
+
+@linux_only
+@pytest.mark.cluster
+@pytest.mark.full
+@pytest.mark.timeout(600)
+@each_service
+def test_every_row_works_on_each_of_its_axes(service):
+    command = [sys.executable, "-m", "testkit.bench", "wide", "--scale=0.001", "--seconds=0"]
+    result = subprocess.run(
+        [*command, service.name], cwd=ROOT, capture_output=True, encoding="utf-8", check=False
+    )
+    assert result.returncode == 0, result.stderr
+    lines = [line.split(" | ") for line in result.stdout.splitlines() if " → " in line]
+    assert {(row, interface, axis.split()[0]) for _, row, interface, axis, *_ in lines} == {
+        (f"{service.name}.{row.name}", interface, axis.value)
+        for row in service.rows
+        for interface in row.calls
+        for axis in row.needs
+    }
+
+
+@linux_only
+@pytest.mark.cluster
+@pytest.mark.full
+def test_failed_calls_are_reported_and_get_no_figures(monkeypatch, capsys):
+    rows = [
+        Row("request", http=lambda x: x.http("POST /write")),
+        Row("command", command=lambda x: x.run("get", x.name)),
+        Row("miss", finds=True, asyncio=lambda x: x.client.get(x.name)),
+        Row("works", asyncio=lambda x: x.client.get(x.name)),
+    ]
+    monkeypatch.setattr(cli, "SERVICES", [dataclasses.replace(cache.SERVICE, rows=rows)])
+    assert cli.main(["--scale=0.001", "--seconds=0", "--axis=entries"]) == 1
+    output, errors = capsys.readouterr()
+    assert [row.name for row in rows if f"| cache.{row.name} |" in output] == ["works"]
+    assert [row.name for row in rows if f"FAILED cache.{row.name}," not in errors] == ["works"]
+
+
+@pytest.mark.parametrize(
+    ("argv", "message"),
+    [
+        (["queue.send"], "there is no service or row queue.send"),
+        (["--scale=2"], "at most 1"),
+        (["--seconds=nan"], "0 or a positive number"),
+    ],
+)
+def test_invalid_arguments_are_rejected(argv, message, capsys):
+    with pytest.raises(SystemExit):
+        main(["wide", *argv])
+    assert message in capsys.readouterr().err
