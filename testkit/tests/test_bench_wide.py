@@ -58,22 +58,27 @@ EXEMPTIONS = {
 EXEMPT = {name for names in EXEMPTIONS.values() for name in names.split(", ")}
 
 
-def list_words(code: CodeType, function: FunctionType) -> Iterator[object]:
-    """Yield the names and constants in some code, and in the table's helpers that it calls."""
-    for word in (*code.co_names, *code.co_consts):
-        yield word
-        if isinstance(word, CodeType):
-            yield from list_words(word, function)
-    for name in code.co_names:
-        helper = function.__globals__.get(name)
-        if isinstance(helper, FunctionType) and helper.__globals__ is function.__globals__:
-            yield from list_words(helper.__code__, helper) if helper is not function else ()
+def list_words(call: FunctionType) -> set[object]:
+    """Return the names and constants in a call, and in the helpers of its module that it uses."""
+    words: set[object] = set()
+    pending = [call.__code__]
+    while pending:
+        code = pending.pop()
+        new_words = {*code.co_names, *code.co_consts} - words
+        words |= new_words
+        for word in new_words:
+            helper = call.__globals__.get(word)
+            if isinstance(word, CodeType):
+                pending.append(word)
+            elif isinstance(helper, FunctionType) and helper.__globals__ is call.__globals__:
+                pending.append(helper.__code__)
+    return words
 
 
 def find_unmeasured(service, interface, operations) -> set[str]:
     """Return the operations that no measured call of an interface names."""
     calls = [row.calls[interface] for row in service.rows if interface in row.calls]
-    return set(operations) - {word for call in calls for word in list_words(call.__code__, call)}
+    return set(operations) - {word for call in calls for word in list_words(call)}
 
 
 def list_methods(service, interface) -> set[str]:
@@ -120,7 +125,7 @@ async def test_each_route_has_a_row(service):
 
 def test_rows_have_distinct_names():
     names = [f"{service.name}.{row.name}" for service in SERVICES for row in service.rows]
-    assert [len(cli.select_rows(name)) for name in names] == [1] * len(names)
+    assert len(set(names)) == len(names)
 
 
 @pytest.mark.parametrize(

@@ -15,11 +15,12 @@ docs/benchmark-reference.md explains the figures.
 
 import argparse
 import asyncio
+import itertools
 import math
 import sys
 import textwrap
 import time
-from collections.abc import Sequence
+from collections.abc import Iterator, Sequence
 from importlib.util import find_spec
 from typing import Final
 
@@ -35,24 +36,22 @@ INTERFACES: Final = sorted({name for each in SERVICES for row in each.rows for n
 IDLE_COLUMNS: Final = ("Idle node", "Unrelated data", "Share of a core", "Resident memory, MiB")
 
 
-def select_rows(pattern: str) -> list[Row]:
-    """Return the rows of a service, or the row with this full name."""
-    rows = [
-        row
-        for service in SERVICES
-        for row in service.rows
-        if pattern in (service.name, f"{service.name}.{row.name}")
-    ]
-    if not rows:
+def matches(pattern: str, service: Service, row: Row) -> bool:
+    """Return whether a pattern is the name of the service, or the full name of the row."""
+    return pattern in (service.name, f"{service.name}.{row.name}")
+
+
+def parse_pattern(pattern: str) -> str:
+    """Check that a pattern selects a row."""
+    if not any(matches(pattern, service, row) for service in SERVICES for row in service.rows):
         raise argparse.ArgumentTypeError(f"there is no service or row {pattern}. --help lists them")
-    return rows
+    return pattern
 
 
 def parse_arguments(argv: Sequence[str]) -> argparse.Namespace:
     """Parse the arguments after `wide`."""
     names = (f"{each.name}: {', '.join(row.name for row in each.rows)}" for each in SERVICES)
-    indents = {"initial_indent": "  ", "subsequent_indent": "    "}
-    lines = (textwrap.fill(text, 100, **indents) for text in names)  # type: ignore[arg-type]
+    lines = map(textwrap.TextWrapper(100, "  ", "    ", break_on_hyphens=False).fill, names)
     parser = argparse.ArgumentParser(
         prog="python -m testkit.bench wide",
         description=__doc__,
@@ -60,9 +59,9 @@ def parse_arguments(argv: Sequence[str]) -> argparse.Namespace:
         formatter_class=argparse.RawDescriptionHelpFormatter,
     )
     parser.add_argument(
-        "groups",
+        "patterns",
         nargs="*",
-        type=select_rows,
+        type=parse_pattern,
         metavar="ROW",
         help="a service such as queue, or a row such as queue.publish (default: all)",
     )
@@ -109,24 +108,19 @@ def find_usable_interfaces(interfaces: Sequence[str]) -> set[str]:
 
 
 def plan(
-    arguments: argparse.Namespace, interfaces: set[str]
-) -> list[tuple[Service, list[Row], Axis]]:
-    """Return the selected rows for each service and axis that has any."""
-    selected = {row for group in arguments.groups for row in group}
-    return [
-        (service, rows, axis)
-        for service in SERVICES
-        for axis in map(Axis, arguments.axis or Axis)
-        if (
-            rows := [
-                row
-                for row in service.rows
-                if (row in selected or not selected)
-                and axis in row.needs
-                and interfaces & row.calls.keys()
-            ]
-        )
-    ]
+    patterns: Sequence[str], axes: Sequence[Axis], interfaces: set[str]
+) -> Iterator[tuple[Service, list[Row], Axis]]:
+    """Yield the selected rows for each service and axis that has any."""
+    for service, axis in itertools.product(SERVICES, axes):
+        rows = [
+            row
+            for row in service.rows
+            if axis in row.needs
+            and interfaces & row.calls.keys()
+            and any(matches(pattern, service, row) for pattern in patterns or [service.name])
+        ]
+        if rows:
+            yield service, rows, axis
 
 
 def main(argv: Sequence[str]) -> int:
@@ -135,7 +129,8 @@ def main(argv: Sequence[str]) -> int:
     if not HAS_PROC:
         sys.exit("wide reads the nodes' CPU clocks and /proc, so it runs only on Linux.")
     interfaces = find_usable_interfaces(arguments.interface or INTERFACES)
-    if not (parts := plan(arguments, interfaces)):
+    axes = list(map(Axis, arguments.axis or Axis))
+    if not (parts := list(plan(arguments.patterns, axes, interfaces))):
         sys.exit("None of the selected rows has one of the selected axes and interfaces.")
     print(describe_machine(0))
     runner = Runner(interfaces, arguments.scale, arguments.seconds)

@@ -1,12 +1,15 @@
 """The measurement of a service's rows along each axis."""
 
 import asyncio
+import logging
 import statistics
+import sys
 import time
-from collections.abc import Sequence
-from contextlib import AsyncExitStack
+from collections.abc import Iterator, Mapping, Sequence
+from contextlib import AsyncExitStack, contextmanager
 from dataclasses import dataclass, field
 from functools import partial
+from logging.handlers import BufferingHandler
 from typing import Final
 
 from testkit.bench.servers import Testbed, read_memory_mib
@@ -19,7 +22,7 @@ from testkit.bench.wide.usage import Usage
 from testkit.cluster.client_calls import resolve
 
 MAX_ROUNDS: Final = 15
-MIN_ROUNDS: Final = 3
+MIN_ROUNDS: Final = 3  # The median then ignores the first call, which connects and fills caches.
 CONFIRMATIONS: Final = 2  # How often a high excess is measured further before it is reported.
 ROW_TIMEOUT_S: Final = 300
 
@@ -45,7 +48,7 @@ class Runner:
     growths: list[Growth] = field(default_factory=list)
     idle_nodes: list[tuple[str, Axis, int, float, float]] = field(default_factory=list)
     failures: list[str] = field(default_factory=list)
-    _idle_share: float = 0  # That of the current axis's first node, which has the least data.
+    _idle_share: float = 0  # The lowest among the current nodes, so that it hides no growth.
 
     def _scale(self, usual: int) -> int:
         return max(round(usual * self.scale), 2)
@@ -63,17 +66,19 @@ class Runner:
         usual = service.entries if axis is Axis.ENTRIES else service.bulk_bytes
         async with AsyncExitStack() as stack:
             run_node = partial(Testbed(settle_s=0).run_service, size=1, prelude=usage.TRACER)
-            sessions: list[Session] = []
+            sessions: dict[int, Session] = {}
             for quantity in self._list_quantities(usual):
                 if axis.is_unrelated or not sessions:
                     cluster = await stack.enter_async_context(run_node(service.layout))
-                sessions.append(await stack.enter_async_context(Session(service.layout, cluster)))
+                sessions[quantity] = await stack.enter_async_context(
+                    Session(service.layout, cluster)
+                )
                 if axis.is_unrelated:
-                    await self._add_unrelated(service, axis, quantity, sessions[-1])
+                    await self._add_unrelated(service, axis, quantity, sessions[quantity])
             if self.seconds:
-                self._idle_share = await usage.measure_idle_share(sessions[0].cluster)
+                await self._measure_idle_nodes(service, axis, sessions)
             for row in rows:
-                await self._measure_row(service, row, axis, sessions, usual)
+                await self._measure_row(service, row, axis, sessions)
 
     async def _add_unrelated(
         self, service: Service, axis: Axis, quantity: int, session: Session
@@ -86,20 +91,25 @@ class Runner:
             await service.add_bulk(
                 Case(session, "bulk", quantity, self._scale(service.bulk_values))
             )
-        if self.seconds and quantity > 1:
-            await asyncio.sleep(usage.IDLE_SAMPLE_S)  # The node may still be writing the data.
-            share = await usage.measure_idle_share(session.cluster)
-            memory_mib = read_memory_mib(session.cluster.nodes[0].pid)
-            self.idle_nodes.append((service.name, axis, quantity, share, memory_mib))
+
+    async def _measure_idle_nodes(
+        self, service: Service, axis: Axis, sessions: Mapping[int, Session]
+    ) -> None:
+        shares = await asyncio.gather(*map(usage.measure_idle_share, sessions.values()))
+        self._idle_share = min(shares)
+        for (quantity, session), share in zip(sessions.items(), shares, strict=True):
+            if axis.is_unrelated and quantity > 1:
+                memory_mib = read_memory_mib(session.cluster.nodes[0].pid)
+                self.idle_nodes.append((service.name, axis, quantity, share, memory_mib))
 
     async def _measure_row(
-        self, service: Service, row: Row, axis: Axis, sessions: Sequence[Session], usual: int
+        self, service: Service, row: Row, axis: Axis, sessions: Mapping[int, Session]
     ) -> None:
         """Add a line for each interface of a row, or a failure."""
         need, count_need = row.needs[axis], row.needs.get(Axis.COUNT)
-        quantities = self._list_quantities(usual if axis.is_unrelated else need.usual)
+        quantities = tuple(sessions) if axis.is_unrelated else self._list_quantities(need.usual)
         cases = []
-        for session, quantity in zip(sessions, quantities, strict=True):
+        for session, quantity in zip(sessions.values(), quantities, strict=True):
             size, count = SMALL_BYTES, self._scale(count_need.usual) if count_need else 1
             if not axis.is_unrelated:
                 size, count = (quantity, 1) if axis is Axis.SIZE else (size, quantity)
@@ -130,15 +140,15 @@ class Runner:
             case.prepared = await resolve(row.prepare(case))
 
             async def call() -> None:
-                if not (result := await resolve(row.calls[interface](case))) and row.finds:
+                with _fail_on_warning():
+                    result = await resolve(row.calls[interface](case))
+                if row.finds and not result:
                     raise CallFailed(f"the call has found nothing, and returned {result!r}")
 
             return call
 
         cpu_s: list[list[Usage]] = [[] for _ in cases]
         memory_bytes: list[list[Usage]] = [[] for _ in cases]
-        for case in cases if self.seconds else ():  # The first call connects, and fills caches.
-            await (await prepare(case))()
         for _ in range(1 + CONFIRMATIONS):
             deadline_s = time.monotonic() + self.seconds
             for rounds in range(1, MAX_ROUNDS + 1):
@@ -153,6 +163,20 @@ class Runner:
             if not self.seconds or growth.excess <= MAX_EXCESS:
                 break
         return growth
+
+
+@contextmanager
+def _fail_on_warning() -> Iterator[None]:
+    """Raise `CallFailed` if a client logs a warning, which is all that `memoize` does on errors."""
+    handler = BufferingHandler(capacity=sys.maxsize)
+    handler.setLevel(logging.WARNING)
+    logging.root.addHandler(handler)
+    try:
+        yield
+    finally:
+        logging.root.removeHandler(handler)
+    if handler.buffer:
+        raise CallFailed(handler.buffer[0].getMessage())
 
 
 def _find_median(samples: Sequence[Usage]) -> Usage:

@@ -58,7 +58,8 @@ def linear(usual: int = 0) -> Need:
 
 CONSTANT: Final = constant()
 LINEAR: Final = linear()
-VALUE: Final = linear(90_000)  # A request's body can have 1 MiB.
+VALUE: Final = linear(75_000)  # A request can have 1 MiB, and some clients send values in base64.
+UNREAD_VALUE: Final = constant(VALUE.usual)  # The call neither sends nor returns the value.
 BATCH: Final = linear(100)  # A batch can have 1,000 items.
 
 

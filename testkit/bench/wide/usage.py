@@ -2,6 +2,7 @@
 
 import asyncio
 import socket
+import statistics
 import time
 import tracemalloc
 from collections.abc import Awaitable, Callable
@@ -31,7 +32,8 @@ threading.Thread(target=serve, daemon=True).start()
 POLL_S: Final = 0.001
 MAX_POLLS: Final = 500
 IDLE_POLL_CPU_S: Final = 20e-6  # A node that uses less between two polls has finished its work.
-IDLE_SAMPLE_S: Final = 0.5
+IDLE_SAMPLE_S: Final = 0.2
+IDLE_SAMPLES: Final = 5  # The node may still be starting or writing during the first ones.
 
 
 class Usage(NamedTuple):
@@ -58,11 +60,14 @@ def _is_runnable(cluster: Cluster) -> bool:
         return file.read().rpartition(") ")[2].startswith("R")
 
 
-async def measure_idle_share(cluster: Cluster) -> float:
+async def measure_idle_share(session: Session) -> float:
     """Return the share of a core that a node uses without any request."""
-    start_cpu_s, start_s = await wait_until_idle(cluster), time.monotonic()
-    await asyncio.sleep(IDLE_SAMPLE_S)
-    return (read_cpu_s(cluster) - start_cpu_s) / (time.monotonic() - start_s)
+    cluster, shares = session.cluster, []
+    for _ in range(IDLE_SAMPLES):
+        start_cpu_s, start_s = read_cpu_s(cluster), time.monotonic()
+        await asyncio.sleep(IDLE_SAMPLE_S)
+        shares.append((read_cpu_s(cluster) - start_cpu_s) / (time.monotonic() - start_s))
+    return statistics.median(shares)
 
 
 async def measure_cpu(session: Session, call: Call, idle_share: float) -> Usage:

@@ -6,12 +6,19 @@ from typing import Any, Final
 
 from testkit.bench.wide.case import Case
 from testkit.bench.wide.services import common
-from testkit.bench.wide.table import BATCH, LINEAR, VALUE, Row, Service, constant, linear
+from testkit.bench.wide.table import (
+    BATCH,
+    LINEAR,
+    UNREAD_VALUE,
+    VALUE,
+    Row,
+    Service,
+    linear,
+)
 from testkit.cluster.client_calls import resolve
 
 HOUR_S: Final = 3600
-RECORDS: Final = linear(1000)
-UNREAD_VALUE: Final = constant(VALUE.usual)  # The call neither sends nor returns the value.
+RECORDS: Final = linear(300)
 
 
 def writer(x: Case) -> Any:

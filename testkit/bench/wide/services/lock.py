@@ -85,9 +85,8 @@ async def cycle_handle(lock: Any) -> None:
 
 
 async def cycle_http(x: Case, **options: Any) -> None:
-    fields = {"lock_name": x.name, "client_id": x.name}
-    await x.http("POST /acquire", **fields, **options)
-    await x.http("POST /release", **fields)
+    await x.http("POST /acquire", lock_name=x.name, client_id=x.name, **options)
+    await x.http("POST /release", lock_name=x.name, client_id=x.name)
 
 
 async def add_entries(x: Case) -> None:

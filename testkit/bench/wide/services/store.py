@@ -6,14 +6,21 @@ from typing import Any, Final
 
 from testkit.bench.wide.case import Case, for_each, take
 from testkit.bench.wide.services import common, store_access
-from testkit.bench.wide.table import BATCH, LINEAR, VALUE, Row, Service, constant, linear
+from testkit.bench.wide.table import (
+    BATCH,
+    LINEAR,
+    UNREAD_VALUE,
+    VALUE,
+    Row,
+    Service,
+    constant,
+    linear,
+)
 from testkit.cluster.client_calls import resolve
 
 FOLDERS: Final = 10
 SECRETS_PER_TOKEN: Final = 10
 SECRETS_PER_ROLE: Final = 100  # At ten times the usual count, the watches stay below their limit.
-BINARY_VALUE: Final = linear(70_000)  # Such a value can have 767 KiB.
-UNREAD_VALUE: Final = constant(VALUE.usual)  # The call neither sends nor returns the value.
 VERSIONS: Final = 5
 NODE_FLAGS: Final = ("--id", "nodeA", "--data_dir", "data0")
 
@@ -107,7 +114,7 @@ SECRET_ROWS: Final = (
     Row("get-json", size=VALUE, setup=store, client=lambda x: x.client.get_json(x.name)),
     Row(
         "get-bytes",
-        size=BINARY_VALUE,
+        size=VALUE,
         setup=lambda x: x.admin.set_bytes(x.name, x.value.encode()),
         client=lambda x: x.client.get_bytes(x.name),
     ),
@@ -143,7 +150,7 @@ SECRET_ROWS: Final = (
     ),
     Row(
         "set-bytes",
-        size=BINARY_VALUE,
+        size=VALUE,
         client=lambda x: x.client.set_bytes(x.name, x.value.encode()),
     ),
     Row(
