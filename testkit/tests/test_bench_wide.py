@@ -136,11 +136,11 @@ def test_rows_have_distinct_names():
         ((1, 11, 101), 1),
         ((1, 11, 1001), 9.91),
         ((100, 150, 1200), 2),  # The cost grows less than tenfold, but its variable part more.
-        ((100, 99, 110), 0.4),  # The first two costs differ only by noise.
+        ((100, 99, 110), 0.3),  # The first two costs differ only by noise.
     ],
 )
 def test_excess_compares_the_growth_with_the_need(costs, excess):
-    assert compute_excess(costs, noise=0) == pytest.approx(excess, abs=0.01)
+    assert compute_excess(costs, usual=10_000, noise=0) == pytest.approx(excess, abs=0.01)
 
 
 def test_table_has_the_worst_line_first_and_marks_the_figure():

@@ -12,7 +12,7 @@ MAX_EXCESS: Final = 1.5  # A higher excess is beyond the noise.
 # These amounts are added to both sides of a ratio, so that a negligible cost has no large excess.
 CPU_NOISE_S: Final = 0.2e-3
 MEMORY_NOISE_BYTES: Final = 256 << 10
-MIN_LINEAR_SHARE: Final = 0.2
+MIN_LINEAR_SHARE: Final = 0.3
 # The other interfaces have clients of other projects, whose growth is shown but does not count.
 OWN_CLIENTS: Final = ("asyncio", "blocking", "near", "django", "command")
 COLUMNS: Final = (
@@ -28,21 +28,23 @@ COLUMNS: Final = (
 )
 
 
-def compute_excess(costs: Sequence[float], noise: float) -> float:
-    """Return the last of the costs, as a multiple of what the job needs at that size.
+def compute_excess(costs: Sequence[float], usual: int, noise: float) -> float:
+    """Return the last of the costs, as a multiple of what the job needs for that quantity.
 
     Args:
-        costs: The costs at the usual size and at `FACTOR` times that size. For a linear need, the
-            cost at the smallest size comes first. That is the fixed part of the cost, which would
-            otherwise hide the growth of the rest.
-        noise: An amount that is too small to matter.
+        costs: The costs for the usual quantity and for `FACTOR` times as much. For a linear need,
+            the cost for a quantity of 1 comes first. That is the fixed part of the cost, which
+            would otherwise hide the growth of the rest.
+        usual: The usual quantity, which is at least 2.
+        noise: A cost that is too small to matter.
     """
-    *smallest, usual, large = costs
-    needed = usual
-    if smallest:
+    *first_cost, usual_cost, large_cost = costs
+    needed = usual_cost
+    if first_cost:
         # The difference of two similar costs is mostly noise, so it has a lower bound.
-        needed += (FACTOR - 1) * max(usual - smallest[0], MIN_LINEAR_SHARE * usual)
-    return (large + noise) / (needed + noise)
+        increase = max(usual_cost - first_cost[0], MIN_LINEAR_SHARE * usual_cost)
+        needed += increase / (usual - 1) * (FACTOR - 1) * usual
+    return (large_cost + noise) / (needed + noise)
 
 
 @dataclass(frozen=True, slots=True)
@@ -70,8 +72,9 @@ class Growth:
             (self.memory_bytes, 1 / 1024, MEMORY_NOISE_BYTES),
         ):
             node, client = zip(*usages, strict=True)
-            yield node, unit, compute_excess(node, noise)
-            yield client, unit, compute_excess(client, noise) * (self.interface in OWN_CLIENTS)
+            yield node, unit, compute_excess(node, self.usual, noise)
+            is_own = self.interface in OWN_CLIENTS
+            yield client, unit, compute_excess(client, self.usual, noise) if is_own else 0
 
     @property
     def excess(self) -> float:

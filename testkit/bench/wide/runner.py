@@ -24,6 +24,7 @@ from testkit.cluster.client_calls import resolve
 MAX_ROUNDS: Final = 15
 MIN_ROUNDS: Final = 3  # The median then ignores the first call, which connects and fills caches.
 CONFIRMATIONS: Final = 2  # How often a high excess is measured further before it is reported.
+MAX_COUNT_BESIDE_UNRELATED: Final = 30
 ROW_TIMEOUT_S: Final = 300
 
 
@@ -102,18 +103,26 @@ class Runner:
                 memory_mib = read_memory_mib(session.cluster.nodes[0].pid)
                 self.idle_nodes.append((service.name, axis, quantity, share, memory_mib))
 
+    def _create_case(self, row: Row, axis: Axis, quantity: int, session: Session) -> Case:
+        size, count = SMALL_BYTES, 1
+        if axis is Axis.SIZE:
+            size = quantity
+        elif axis is Axis.COUNT:
+            count = quantity
+        elif need := row.needs.get(Axis.COUNT):
+            count = self._scale(min(need.usual, MAX_COUNT_BESIDE_UNRELATED))
+        return Case(session, row.name, size, count)
+
     async def _measure_row(
         self, service: Service, row: Row, axis: Axis, sessions: Mapping[int, Session]
     ) -> None:
         """Add a line for each interface of a row, or a failure."""
-        need, count_need = row.needs[axis], row.needs.get(Axis.COUNT)
+        need = row.needs[axis]
         quantities = tuple(sessions) if axis.is_unrelated else self._list_quantities(need.usual)
-        cases = []
-        for session, quantity in zip(sessions.values(), quantities, strict=True):
-            size, count = SMALL_BYTES, self._scale(count_need.usual) if count_need else 1
-            if not axis.is_unrelated:
-                size, count = (quantity, 1) if axis is Axis.SIZE else (size, quantity)
-            cases.append(Case(session, row.name, size, count))
+        cases = [
+            self._create_case(row, axis, quantity, session)
+            for quantity, session in zip(quantities, sessions.values(), strict=True)
+        ]
         cases = cases if need.is_linear else cases[1:]
         name, step = f"{service.name}.{row.name}", "setup"
         try:

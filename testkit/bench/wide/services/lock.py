@@ -241,6 +241,7 @@ SERVICE: Final = Service(
     add_entries,
     add_holds,
     clean=lambda x: x.http("POST /release_all", client_id=x.name),
-    bulk_values=2000,
+    entries=1000,
+    bulk_values=1000,
     bulk_bytes=HOLD_VALUE.usual,
 )

@@ -8,7 +8,7 @@ import msgspec
 
 from testkit.bench.wide.case import Case, for_each, take
 from testkit.bench.wide.services import common
-from testkit.bench.wide.table import BATCH, LINEAR, VALUE, Row, Service, constant, linear
+from testkit.bench.wide.table import BATCH, LINEAR, VALUE, Need, Row, Service, constant, linear
 from testkit.cluster import until
 from testkit.cluster.client_calls import resolve
 
@@ -16,6 +16,7 @@ HOUR_S: Final = 3600
 IDLE_S: Final = 20  # A consumer that receives nothing for this long has failed.
 ITEMS_PER_GROUP: Final = 10
 BACKLOG: Final = constant(1000)
+MAX_BATCH: Final = 1000
 AWS_BATCH: Final = 10  # The largest batch of SQS and SNS.
 ACCOUNT: Final = "000000000000"
 TAGS: Final = [{"Key": "team", "Value": "shop"}]
@@ -60,15 +61,16 @@ async def create(x: Case) -> None:
     await x.admin.subscribe(x.name, x.name)
 
 
-async def fill(x: Case, bodies: list[Any] | None = None, **options: Any) -> Any:
-    """Add `count` messages to the case's queue, and return their IDs."""
-    return await x.admin.produce_many(x.name, bodies or x.values, **options)
+async def fill(x: Case, bodies: list[Any] | None = None, **options: Any) -> None:
+    """Add some messages to the case's queue. The default is `count` times the case's value."""
+    for batch in batched(bodies or x.values, MAX_BATCH, strict=False):
+        await x.admin.produce_many(x.name, batch, **options)
 
 
-async def refill(x: Case, bodies: list[Any] | None = None) -> Any:
+async def refill(x: Case, bodies: list[Any] | None = None) -> None:
     await x.admin.create_queue(x.name)
     await x.admin.purge(x.name)
-    return await fill(x, bodies)
+    await fill(x, bodies)
 
 
 async def lease(x: Case, queue: str, count: int) -> list[Any]:
@@ -82,7 +84,7 @@ async def fill_with_unavailable(x: Case) -> None:
     await fill(x, delay=HOUR_S)
     await fill(x, group_id="blocked")
     await fill(x)
-    while await x.http("GET /consume", queue=x.name, max=1000, visibility_ms=HOUR_S * 1000):
+    while await x.http("GET /consume", queue=x.name, max=MAX_BATCH, visibility_ms=HOUR_S * 1000):
         pass
 
 
@@ -222,7 +224,7 @@ async def redrive_sqs(x: Case) -> None:
     )
 
 
-def publish_to(name: str, need: Any, recipient: Callable[[Case], str]) -> Row:
+def publish_to(name: str, need: Need, recipient: Callable[[Case], str]) -> Row:
     """Return a row that publishes to a topic with `count` filtered subscriptions."""
     return Row(
         name,
@@ -247,7 +249,7 @@ MESSAGE_ROWS: Final = (
     ),
     Row(
         "produce-typed",
-        count=linear(1000),
+        count=linear(300),
         setup=lambda x: msgspec.convert(x.records, list[Record]),
         client=lambda x: x.client.produce(x.name, x.shared),
     ),
@@ -275,13 +277,13 @@ MESSAGE_ROWS: Final = (
     ),
     Row(
         "consume-typed",
-        count=linear(1000),
+        count=linear(300),
         prepare=lambda x: refill(x, [x.records]),
         client=lambda x: receive(x, lambda message: message.ack(), type=list[Record]),
     ),
     Row(
         "consume-many",
-        count=linear(30),
+        count=linear(10),
         prepare=refill,
         client=lambda x: receive(x, lambda message: message.ack(), x.count),
         http=receive_batch_http,
@@ -459,7 +461,7 @@ QUEUE_ROWS: Final = (
     Row(
         "restore",
         size=VALUE,
-        count=linear(500),
+        count=linear(300),
         entries=LINEAR,  # The command checks the whole file, which includes the unrelated data.
         bulk=LINEAR,
         setup=back_up,
@@ -491,7 +493,7 @@ TOPIC_ROWS: Final = (
             "Message",
         ),
     ),
-    publish_to("publish-to-all", linear(50), lambda _: "all"),
+    publish_to("publish-to-all", linear(20), lambda _: "all"),
     publish_to("publish-to-one", constant(50), lambda x: x.names[0]),
     Row(
         "subscribe",

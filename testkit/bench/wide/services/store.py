@@ -143,7 +143,7 @@ SECRET_ROWS: Final = (
     ),
     Row(
         "set-records",
-        count=linear(1000),
+        count=linear(300),
         client=lambda x: x.client.set(x.name, x.records),
         http=lambda x: x.http("POST /set", key=x.name, value=x.records),
         vault=lambda x: kv(x).create_or_update_secret(x.name, {"records": x.records}),
