@@ -13,7 +13,7 @@ from testkit.bench import servers
 from testkit.bench.__main__ import main
 from testkit.bench.servers import import_service
 from testkit.bench.wide import cli
-from testkit.bench.wide.growth import Growth, compute_excess, format_table
+from testkit.bench.wide.growth import Growth, format_table
 from testkit.bench.wide.services import SERVICES, cache
 from testkit.bench.wide.table import Axis, Row
 from testkit.bench.wide.usage import Usage
@@ -140,7 +140,9 @@ def test_rows_have_distinct_names():
     ],
 )
 def test_excess_compares_the_growth_with_the_need(costs, excess):
-    assert compute_excess(costs, usual=10_000, noise=0) == pytest.approx(excess, abs=0.01)
+    cpu_s = [Usage(cost, 0) for cost in costs]
+    growth = Growth("row", "http", Axis.SIZE, 10_000, cpu_s, [Usage(1 << 30, 0), Usage(0, 0)])
+    assert growth.excess == pytest.approx(excess, abs=0.01)
 
 
 def test_table_has_the_worst_line_first_and_marks_the_figure():
@@ -175,8 +177,8 @@ def test_every_row_works_on_each_of_its_axes(service):
     assert {(row, interface, axis.split()[0]) for _, row, interface, axis, *_ in lines} == {
         (f"{service.name}.{row.name}", interface, axis.value)
         for row in service.rows
-        for interface in row.calls
         for axis in row.needs
+        for interface in row.list_interfaces(axis)
     }
 
 

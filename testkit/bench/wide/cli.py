@@ -86,7 +86,7 @@ def parse_arguments(argv: Sequence[str]) -> argparse.Namespace:
     parser.add_argument(
         "--seconds",
         type=float,
-        default=0.1,
+        default=0.05,
         help="time for which the calls of one line are repeated, or 0 to check only that they work "
         "(default: %(default)s)",
     )
@@ -116,7 +116,7 @@ def plan(
             row
             for row in service.rows
             if axis in row.needs
-            and interfaces & row.calls.keys()
+            and interfaces & {*row.list_interfaces(axis)}
             and any(matches(pattern, service, row) for pattern in patterns or [service.name])
         ]
         if rows:

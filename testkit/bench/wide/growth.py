@@ -28,23 +28,18 @@ COLUMNS: Final = (
 )
 
 
-def compute_excess(costs: Sequence[float], usual: int, noise: float) -> float:
-    """Return the last of the costs, as a multiple of what the job needs for that quantity.
+def compute_linear_cpu_s(cpu_s: Sequence[float], usual: int) -> float:
+    """Return the CPU time that linear growth would take at `FACTOR` times the usual quantity.
+
+    The time for a quantity of 1 is the fixed part, which would otherwise hide faster growth.
 
     Args:
-        costs: The costs for the usual quantity and for `FACTOR` times as much. For a linear need,
-            the cost for a quantity of 1 comes first. That is the fixed part of the cost, which
-            would otherwise hide the growth of the rest.
+        cpu_s: The measured times, starting with those for 1 and for the usual quantity.
         usual: The usual quantity, which is at least 2.
-        noise: A cost that is too small to matter.
     """
-    *first_cost, usual_cost, large_cost = costs
-    needed = usual_cost
-    if first_cost:
-        # The difference of two similar costs is mostly noise, so it has a lower bound.
-        increase = max(usual_cost - first_cost[0], MIN_LINEAR_SHARE * usual_cost)
-        needed += increase / (usual - 1) * (FACTOR - 1) * usual
-    return (large_cost + noise) / (needed + noise)
+    # The difference of two similar times is mostly noise, so it has a lower bound.
+    increase_s = max(cpu_s[1] - cpu_s[0], MIN_LINEAR_SHARE * cpu_s[1])
+    return cpu_s[1] + increase_s / (usual - 1) * (FACTOR - 1) * usual
 
 
 @dataclass(frozen=True, slots=True)
@@ -54,8 +49,9 @@ class Growth:
     Attributes:
         row: The names of the service and the row.
         usual: The usual quantity on the axis.
-        cpu_s: The CPU time of a call at each size, in the order of `compute_excess`.
-        memory_bytes: The peak memory of a call, likewise.
+        cpu_s: The CPU time of a call at the usual quantity and at `FACTOR` times as much. For a
+            linear need, the time at a quantity of 1 comes first.
+        memory_bytes: The peak memory of a call at the last two of those quantities.
     """
 
     row: str
@@ -65,16 +61,22 @@ class Growth:
     cpu_s: Sequence[Usage]
     memory_bytes: Sequence[Usage]
 
-    def _figures(self) -> Iterator[tuple[Sequence[float], float, float]]:
-        """Yield the costs of each column, with the factor for its unit and its excess."""
-        for usages, unit, noise in (
-            (self.cpu_s, 1e3, CPU_NOISE_S),
-            (self.memory_bytes, 1 / 1024, MEMORY_NOISE_BYTES),
-        ):
-            node, client = zip(*usages, strict=True)
-            yield node, unit, compute_excess(node, self.usual, noise)
-            is_own = self.interface in OWN_CLIENTS
-            yield client, unit, compute_excess(client, self.usual, noise) if is_own else 0
+    @property
+    def is_linear(self) -> bool:
+        return len(self.cpu_s) > 2
+
+    def _figures(self) -> Iterator[tuple[float, float, float]]:
+        """Yield the two costs of each column in its unit, and its excess."""
+        counts = True, self.interface in OWN_CLIENTS  # For the node and for the client.
+        for cpu_s, does_count in zip(zip(*self.cpu_s, strict=True), counts, strict=True):
+            needed_s = compute_linear_cpu_s(cpu_s, self.usual) if self.is_linear else cpu_s[0]
+            excess = (cpu_s[-1] + CPU_NOISE_S) / (needed_s + CPU_NOISE_S)
+            yield cpu_s[-2] * 1e3, cpu_s[-1] * 1e3, excess * does_count
+        # A peak is not the sum of a fixed and a variable part, so the first cannot be subtracted.
+        for usual, large, does_count in zip(*self.memory_bytes, counts, strict=True):
+            needed = usual * FACTOR if self.is_linear else usual
+            excess = (large + MEMORY_NOISE_BYTES) / (needed + MEMORY_NOISE_BYTES)
+            yield usual / 1024, large / 1024, excess * does_count
 
     @property
     def excess(self) -> float:
@@ -88,11 +90,10 @@ class Growth:
             self.row,
             self.interface,
             f"{self.axis.value} {self.usual:,}",
-            "linear" if len(self.cpu_s) > 2 else "constant",
+            "linear" if self.is_linear else "constant",
         ]
-        for costs, unit, excess in self._figures():
-            text = " → ".join(format_number(cost * unit) for cost in costs[-2:])
-            cells.append(_mark(text, excess))
+        for usual, large, excess in self._figures():
+            cells.append(_mark(f"{format_number(usual)} → {format_number(large)}", excess))
         return format_row(cells)
 
 

@@ -1,6 +1,7 @@
 """The measurement of a service's rows along each axis."""
 
 import asyncio
+import itertools
 import logging
 import statistics
 import sys
@@ -21,9 +22,10 @@ from testkit.bench.wide.table import FACTOR, SMALL_BYTES, Axis, Row, Service
 from testkit.bench.wide.usage import Usage
 from testkit.cluster.client_calls import resolve
 
-MAX_ROUNDS: Final = 15
 MIN_ROUNDS: Final = 3  # The median then ignores the first call, which connects and fills caches.
-CONFIRMATIONS: Final = 2  # How often a high excess is measured further before it is reported.
+# A line with a high excess gets further rounds, until it has taken this multiple of `seconds`.
+CONFIRMATION_FACTOR: Final = 20
+MAX_CONFIRMATIONS: Final = 3
 MAX_COUNT_BESIDE_UNRELATED: Final = 30
 ROW_TIMEOUT_S: Final = 300
 
@@ -35,7 +37,7 @@ class Runner:
     Attributes:
         interfaces: The interfaces to measure.
         scale: The factor for all usual sizes and counts.
-        seconds: How long the calls for one line of the table are repeated, within the limits on the
+        seconds: How long the calls for one line of the table are repeated, in at least `MIN_ROUNDS`
             rounds. With 0, there is a single round, whose figures mean nothing.
         growths: The lines of the table.
         idle_nodes: For each node with unrelated data, its service, axis, quantity, share of a core
@@ -131,7 +133,7 @@ class Runner:
                     stack.push_async_callback(lambda case: resolve(service.clean(case)), case)
                     await stack.enter_async_context(case.cleanups)
                     case.shared = await resolve(row.setup(case))
-                for step in filter(self.interfaces.__contains__, row.calls):
+                for step in filter(self.interfaces.__contains__, row.list_interfaces(axis)):
                     line = partial(Growth, name, step, axis, quantities[1])
                     self.growths.append(await self._measure_line(row, step, cases, line))
                 step = "cleanup"
@@ -156,20 +158,22 @@ class Runner:
 
             return call
 
+        start_s = time.monotonic()
         cpu_s: list[list[Usage]] = [[] for _ in cases]
-        memory_bytes: list[list[Usage]] = [[] for _ in cases]
-        for _ in range(1 + CONFIRMATIONS):
+        memory_bytes: list[list[Usage]] = [[], []]  # Only for the last two cases.
+        for _ in range(1 + MAX_CONFIRMATIONS):
             deadline_s = time.monotonic() + self.seconds
-            for rounds in range(1, MAX_ROUNDS + 1):
+            for rounds in itertools.count(1):
                 for case, samples in zip(cases, cpu_s, strict=True):
                     call = await prepare(case)
                     samples.append(await usage.measure_cpu(case.session, call, self._idle_share))
                 if not self.seconds or (rounds >= MIN_ROUNDS and time.monotonic() > deadline_s):
                     break
-            for case, samples in zip(cases, memory_bytes, strict=True):
+            for case, samples in zip(cases[-2:], memory_bytes, strict=True):
                 samples.append(await usage.measure_memory(case.session, await prepare(case)))
             growth = line(list(map(_find_median, cpu_s)), list(map(_find_median, memory_bytes)))
-            if not self.seconds or growth.excess <= MAX_EXCESS:
+            has_time = time.monotonic() - start_s < CONFIRMATION_FACTOR * self.seconds
+            if growth.excess <= MAX_EXCESS or not has_time:
                 break
         return growth
 

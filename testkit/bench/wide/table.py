@@ -103,6 +103,13 @@ class Row:
             for interface in INTERFACE_GROUPS.get(keyword, (keyword,))
         }
 
+    def list_interfaces(self, axis: Axis) -> list[str]:
+        """Return the interfaces that a full run measures on an axis.
+
+        Unrelated large values affect only the storage, which is the same for all interfaces.
+        """
+        return list(self.calls)[: 1 if axis is Axis.BULK else None]
+
 
 @dataclass(frozen=True, slots=True)
 class Service:
@@ -126,6 +133,6 @@ class Service:
     add_entries: Callable[[Case], Awaitable[object]]
     add_bulk: Callable[[Case], Awaitable[object]]
     clean: Step = lambda _: None
-    entries: int = 2000
+    entries: int = 1000
     bulk_values: int = 100
     bulk_bytes: int = VALUE.usual

@@ -264,4 +264,6 @@ ROWS: Final = (
     Row("members", http=lambda x: x.http("GET /members")),
     *common.ROWS,
 )
-SERVICE: Final = Service("cache", "cache", ROWS, add_entries, add_bulk, clean, bulk_values=200)
+SERVICE: Final = Service(
+    "cache", "cache", ROWS, add_entries, add_bulk, clean, entries=2000, bulk_values=200
+)

@@ -241,7 +241,6 @@ SERVICE: Final = Service(
     add_entries,
     add_holds,
     clean=lambda x: x.http("POST /release_all", client_id=x.name),
-    entries=1000,
     bulk_values=1000,
     bulk_bytes=HOLD_VALUE.usual,
 )

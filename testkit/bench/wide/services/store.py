@@ -20,7 +20,7 @@ from testkit.cluster.client_calls import resolve
 
 FOLDERS: Final = 10
 SECRETS_PER_TOKEN: Final = 10
-SECRETS_PER_ROLE: Final = 100  # At ten times the usual count, the watches stay below their limit.
+SECRETS_PER_ROLE: Final = 50  # At ten times the usual count, the watches stay below their limit.
 VERSIONS: Final = 5
 NODE_FLAGS: Final = ("--id", "nodeA", "--data_dir", "data0")
 
@@ -121,7 +121,7 @@ SECRET_ROWS: Final = (
     Row(
         "get-prefix",
         size=VALUE,
-        count=linear(50),
+        count=linear(20),
         setup=store_folder,
         finds=True,
         client=lambda x: x.client.get_prefix(f"{x.name}/"),
@@ -129,7 +129,7 @@ SECRET_ROWS: Final = (
     ),
     Row(
         "run",
-        count=linear(50),
+        count=linear(20),
         setup=store_folder,
         command=lambda x: x.run("run", "--prefix", x.name, "true"),
     ),
@@ -173,7 +173,7 @@ SECRET_ROWS: Final = (
     Row(
         "txn",
         size=VALUE,
-        count=BATCH,
+        count=linear(50),
         client=lambda x: x.client.txn(list_writes(x)),
         http=lambda x: x.http("POST /txn", ops=list_writes(x)),
         command=lambda x: x.run(
@@ -235,11 +235,11 @@ SECRET_ROWS: Final = (
     ),
     Row(
         "list-subfolders",
-        count=constant(100),
+        count=constant(50),
         setup=store_subfolders,
         vault=lambda x: kv(x).list_secrets(x.name),
     ),
-    Row("watch", size=VALUE, count=BATCH, client=watch),
+    Row("watch", size=VALUE, count=linear(50), client=watch),
     Row("terraform-write", size=VALUE, http=write_state),
     Row(
         "terraform-read",

@@ -12,8 +12,8 @@ from testkit.bench.wide.case import Case, for_each
 from testkit.bench.wide.table import LINEAR, Row, constant, linear
 
 HOUR_S: Final = 3600
-RULES: Final = linear(25)  # A role can have 256 rules.
-SECRET_IDS: Final = 80  # An AppRole can have 1,000, and the measured calls add some.
+RULES: Final = linear(10)  # A role can have 256 rules.
+SECRET_IDS: Final = 40  # An AppRole can have 1,000, and the measured calls add some.
 JWT_ROLE: Final = {
     "role_type": "jwt",
     "user_claim": "sub",
@@ -137,7 +137,7 @@ TOKEN_ROWS: Final = (
     ),
     Row(
         "revoke-token",
-        count=linear(10),
+        count=linear(5),
         prepare=create_family,
         client=lambda x: x.client.revoke_token(x.prepared.accessor),
         http=lambda x: x.http("DELETE /tokens", accessor=x.prepared.accessor),
@@ -228,7 +228,7 @@ LOGIN_ROWS: Final = (
     ),
     Row(
         "delete-approle",
-        count=linear(10),
+        count=linear(5),
         prepare=create_secret_ids,
         client=lambda x: x.client.delete_approle(x.name),
         http=lambda x: x.http("DELETE /approles/{name}", name=x.name),
@@ -237,7 +237,7 @@ LOGIN_ROWS: Final = (
     ),
     Row(
         "create-secret-id",
-        count=constant(70),
+        count=constant(SECRET_IDS),
         setup=create_secret_ids,
         client=lambda x: x.client.create_secret_id(x.name),
         http=lambda x: x.http("POST /approles/{name}/secret-ids", name=x.name, uses=1),
