@@ -134,7 +134,7 @@ story: ## Replay a scenario step by step: make story figure-8 or FILE [HTML=page
 playground: ## Drive the protocols by clicking in a browser: [PORT=8400]
 	@bash scripts/playground.sh $(if $(PORT),--port "$(PORT)")
 
-bench: environment ## Run the benchmarks: [SERVICE=queue] [ARGS=...]
+bench: environment ## Run the benchmarks: [SERVICE=queue] [SERVICE=wide] [ARGS=...]
 	.venv/bin/python -m testkit.bench $(subst secure,store,$(SERVICE)) $(ARGS)
 
 # A slow disk does not affect reads, so its table has only workloads that write.

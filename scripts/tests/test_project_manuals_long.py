@@ -89,6 +89,12 @@ def test_benchmark_harness(checkout):
     assert "full queue" in checkout.shell(f"{history} {release_line} --seconds 0.2 --rounds 1")
 
 
+def test_wide_benchmark(checkout):
+    (line,) = shell_lines("docs/benchmark-reference.md", "Find operations that scale badly")
+    assert "| queue.publish-to-one | http | count 50 |" in checkout.shell(line)
+    assert "| lock.status |" in checkout.shell('make bench SERVICE=wide ARGS="lock.status"')
+
+
 def test_sizing_commands(checkout):
     for line in shell_lines("docs/sizing.md"):
         assert "| cache | 3 |" in checkout.shell(f"{line} --nodes 3 --seconds 0.5")

@@ -1,10 +1,13 @@
 """`python -m testkit.bench wide`. No test depends on a measured speed."""
 
 import dataclasses
+import re
 import subprocess
 import sys
 from collections.abc import Iterator
+from importlib import import_module
 from types import CodeType, FunctionType
+from unittest.mock import MagicMock
 
 import click
 import pytest
@@ -14,9 +17,10 @@ from testkit.bench.__main__ import main
 from testkit.bench.servers import import_service
 from testkit.bench.wide import cli
 from testkit.bench.wide.growth import Growth, format_table
-from testkit.bench.wide.services import SERVICES, cache
+from testkit.bench.wide.services import SERVICES, cache, queue, store
 from testkit.bench.wide.table import Axis, Row
 from testkit.bench.wide.usage import Usage
+from testkit.cluster import Reply
 from testkit.cluster.client_calls import public_methods
 from testkit.fixtures.services import LAYOUTS
 from testkit.sim.loading import ROOT
@@ -33,7 +37,8 @@ CLASSES = {
 # The methods, routes and commands that have no row, by the reason.
 EXEMPTIONS = {
     "sends no request": (
-        "close, inner, reset_state, locked, wait_lost, key, context, "
+        "close, inner, reset_state, locked, wait_lost, key, context, make_key, validate_key, "
+        "make_and_validate_key, get_backend_timeout, "
         "init, cert, key make, token bootstrap, token create, token list, token revoke"
     ),
     "is the common part of methods that have rows": "ask, rows",
@@ -53,6 +58,8 @@ EXEMPTIONS = {
     "works only once on the same data": (
         "adopt_tokens, token adopt, POST /tokens/adopt, audit archive"
     ),
+    "is always refused": "add_permission, remove_permission, vault/unknown, vault/unsupported_auth",
+    "depends on the timing of a background task": "cancel_message_move_task",
     "starts a rewrite of all data in the background": "key rotate, POST /admin/rotate",
 }
 EXEMPT = {name for names in EXEMPTIONS.values() for name in names.split(", ")}
@@ -118,9 +125,54 @@ async def test_each_route_has_a_row(service):
         servers.Testbed(settle_s=0).run_service(service.layout, size=1) as cluster,
         cluster.client(0) as client,
     ):
-        paths = (await client.get("/openapi.json")).json["paths"]
+        reply = await client.get("/openapi.json")
+    assert isinstance(reply, Reply)
+    paths = reply.json["paths"]
     routes = [f"{method.upper()} {path}" for path in paths for method in paths[path]]
     assert find_unmeasured(service, "http", routes) - EXEMPT == set()
+
+
+@pytest.mark.parametrize(
+    ("interface", "module", "function"),
+    [("sqs", "dispatch", "_build_action_table"), ("sns", "sns.actions", "build_action_table")],
+)
+def test_each_sqs_and_sns_action_has_a_row(interface, module, function):
+    build_table = getattr(import_service(f"message_queue.sqs.{module}"), function)
+    methods = [
+        re.sub(r"(?<=.)([A-Z])", r"_\1", name).lower()
+        for name, action in build_table(MagicMock(), MagicMock()).items()
+        if action.params_type.__name__ != "_AnyParams"  # The type of the unsupported actions.
+    ]
+    assert find_unmeasured(queue.SERVICE, interface, methods) - EXEMPT == set()
+
+
+@pytest.mark.full
+def test_each_django_method_has_a_row():
+    methods = public_methods(import_service("mesi_cache.django").ClientCache)
+    # The methods with the prefix `a` run the others in a thread, and `decr` calls `incr`.
+    methods -= {f"a{name}" for name in methods} | {"decr", "decr_version"}
+    assert find_unmeasured(cache.SERVICE, "django", methods) - EXEMPT == set()
+
+
+@pytest.mark.full
+def test_each_vault_action_has_a_row():
+    routes = import_service("secure_store.vault.routes").ROUTES
+    table = import_service("secure_store.vendor.nodekit.http.routes").RouteTable(routes)
+    unmeasured = {route.action for route in routes if route.action.startswith("vault/")}
+
+    def record_request(method, url, **_):
+        path = url.removeprefix("http://127.0.0.1")
+        unmeasured.discard(table.find(method.upper().replace("LIST", "GET"), path)[0].action)
+        return MagicMock(ok=True)
+
+    session = MagicMock(request=record_request)
+    client = import_module("hvac").Client("http://127.0.0.1", "token", session=session)
+    case = MagicMock(client=client, new_name="b", value="c", names=["d"], records=[])
+    case.name = "a"
+    for row in store.SERVICE.rows:
+        if "vault" in row.calls:
+            row.calls["vault"](case)
+    assert unmeasured - EXEMPT == set()
 
 
 def test_rows_have_distinct_names():
@@ -141,7 +193,7 @@ def test_rows_have_distinct_names():
 )
 def test_excess_compares_the_growth_with_the_need(costs, excess):
     cpu_s = [Usage(cost, 0) for cost in costs]
-    growth = Growth("row", "http", Axis.SIZE, 10_000, cpu_s, [Usage(1 << 30, 0), Usage(0, 0)])
+    growth = Growth("row", "http", Axis.SIZE, 10_000, cpu_s, [Usage(1 << 30, 1 << 30), Usage(0, 0)])
     assert growth.excess == pytest.approx(excess, abs=0.01)
 
 
@@ -156,8 +208,8 @@ def test_table_has_the_worst_line_first_and_marks_the_figure():
         create_growth("c", "http", 0.1, 0.01),
     ]
     assert format_table(growths).splitlines()[2:] == [
-        "| **9.8** | c | http | bulk 2,000 | constant | **10 → 100** | 10 → 10 | 1.0 → 1.0 | 2.0 → 2.0 |",  # noqa: E501
-        "| **3.0** | b | asyncio | bulk 2,000 | constant | 10 → 10 | **10 → 30** | 1.0 → 1.0 | 2.0 → 2.0 |",  # noqa: E501
+        "| **9.4** | c | http | bulk 2,000 | constant | **10 → 100** | 10 → 10 | 1.0 → 1.0 | 2.0 → 2.0 |",  # noqa: E501
+        "| **2.9** | b | asyncio | bulk 2,000 | constant | 10 → 10 | **10 → 30** | 1.0 → 1.0 | 2.0 → 2.0 |",  # noqa: E501
         "| 1.0 | a | vault | bulk 2,000 | constant | 10 → 10 | 10 → 500 | 1.0 → 1.0 | 2.0 → 2.0 |",
     ]
 

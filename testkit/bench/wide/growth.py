@@ -12,6 +12,7 @@ MAX_EXCESS: Final = 1.5  # A higher excess is beyond the noise.
 # These amounts are added to both sides of a ratio, so that a negligible cost has no large excess.
 CPU_NOISE_S: Final = 0.2e-3
 MEMORY_NOISE_BYTES: Final = 256 << 10
+WAITING_SHARE: Final = 0.05  # One side's timers add noise for as long as the other side works.
 MIN_LINEAR_SHARE: Final = 0.3
 # The other interfaces have clients of other projects, whose growth is shown but does not count.
 OWN_CLIENTS: Final = ("asyncio", "blocking", "near", "django", "command")
@@ -68,9 +69,11 @@ class Growth:
     def _figures(self) -> Iterator[tuple[float, float, float]]:
         """Yield the two costs of each column in its unit, and its excess."""
         counts = True, self.interface in OWN_CLIENTS  # For the node and for the client.
-        for cpu_s, does_count in zip(zip(*self.cpu_s, strict=True), counts, strict=True):
+        sides = zip(zip(*self.cpu_s, strict=True), reversed(self.cpu_s[-1]), counts, strict=True)
+        for cpu_s, other_side_s, does_count in sides:
             needed_s = compute_linear_cpu_s(cpu_s, self.usual) if self.is_linear else cpu_s[0]
-            excess = (cpu_s[-1] + CPU_NOISE_S) / (needed_s + CPU_NOISE_S)
+            noise_s = CPU_NOISE_S + WAITING_SHARE * other_side_s
+            excess = (cpu_s[-1] + noise_s) / (needed_s + noise_s)
             yield cpu_s[-2] * 1e3, cpu_s[-1] * 1e3, excess * does_count
         # A peak is not the sum of a fixed and a variable part, so the first cannot be subtracted.
         for usual, large, does_count in zip(*self.memory_bytes, counts, strict=True):

@@ -102,7 +102,8 @@ class Session(AsyncExitStack):
                 # Django calls `close` after every request, so that method leaves the cache open.
                 stack.push_async_callback(asyncio.to_thread, backend._web_cache.cache.close)
                 return backend
-        raise ValueError(f"there is no interface {interface}")
+            case _:
+                raise ValueError(f"there is no interface {interface}")
 
     async def request(
         self, route: str, content: bytes | None, fields: Mapping[str, Any], token: str

@@ -20,7 +20,7 @@ HOLD_VALUE: Final = linear(100)  # A hold's value can have 1,024 bytes.
 async def acquire(x: Case, client_id: str, names: list[str]) -> dict[str, int]:
     """Acquire any number of locks over HTTP, and return their fencing tokens."""
     fields = {"client_id": client_id, "ttl_ms": HOUR_S * 1000, "value": x.value}
-    tokens = {}
+    tokens: dict[str, int] = {}
     for batch in batched(names, MAX_LOCKS, strict=False):
         grant = await x.http("POST /acquire", locks=[{"lock_name": n} for n in batch], **fields)
         tokens |= {lock["lock_name"]: lock["fencing_token"] for lock in grant.get("locks", [grant])}

@@ -16,11 +16,13 @@ from testkit.bench.wide.table import (
     constant,
     linear,
 )
+from testkit.cluster import until
 from testkit.cluster.client_calls import resolve
 
 FOLDERS: Final = 10
 SECRETS_PER_TOKEN: Final = 10
-SECRETS_PER_ROLE: Final = 50  # At ten times the usual count, the watches stay below their limit.
+SECRETS_PER_ROLE: Final = 50
+SECRETS_PER_WATCH: Final = 200
 VERSIONS: Final = 5
 NODE_FLAGS: Final = ("--id", "nodeA", "--data_dir", "data0")
 
@@ -92,8 +94,15 @@ async def add_entries(x: Case) -> None:
     await for_each(roles, lambda role: x.admin.put_policy(role, store_access.list_rules([role])))
     await for_each(roles, lambda role: x.admin.put_approle(role, role))
     await for_each(x.names[::SECRETS_PER_TOKEN], lambda _: x.admin.create_token("user", ttl=3600))
-    for role in roles:
-        x.start(take(x.admin.watch(f"{role}/")))
+    folders = x.names[::SECRETS_PER_WATCH]
+    for folder in folders:
+        x.start(take(x.admin.watch(f"{folder}/")))
+
+    async def are_watching() -> bool:
+        metrics = await x.http("GET /metrics", format="prometheus")
+        return b"secure_store_watchers %d.0" % len(folders) in metrics
+
+    await until(are_watching)
 
 
 async def add_bulk(x: Case) -> None:
@@ -257,7 +266,8 @@ SECRET_ROWS: Final = (
     ),
 )
 MAINTENANCE_ROWS: Final = (
-    Row("audit", http=lambda x: x.http("GET /audit", limit=20)),
+    Row("audit", http=lambda x: x.http("GET /audit", limit=1)),
+    Row("audit-search", entries=LINEAR, http=lambda x: x.http("GET /audit", search=x.name)),
     Row("audit-verify", entries=LINEAR, command=lambda x: x.run("audit verify", *NODE_FLAGS)),
     Row(
         "backup",
@@ -266,6 +276,7 @@ MAINTENANCE_ROWS: Final = (
         prepare=lambda x: (x.session.cluster.root / "backup").unlink(missing_ok=True),
         command=lambda x: x.run("backup", *NODE_FLAGS, "--out", "backup"),
     ),
+    Row("list-root", entries=LINEAR, vault=lambda x: kv(x).list_secrets("")),
     Row("replication", http=lambda x: x.http("GET /replication")),
     Row(
         "vault-status",

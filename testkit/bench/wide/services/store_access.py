@@ -79,6 +79,11 @@ async def create_jwt(x: Case) -> str:
     return (signed + b"." + encode(key.sign(signed))).decode()
 
 
+def rewrite_jwt_config(x: Case) -> None:
+    keys = x.client.auth.jwt.read_config(path=x.name)["data"]["jwt_validation_pubkeys"]
+    x.client.write_data(f"auth/{x.name}/config", data={"jwt_validation_pubkeys": keys})
+
+
 TOKEN_ROWS: Final = (
     Row(
         "tokens",
@@ -305,9 +310,9 @@ LOGIN_ROWS: Final = (
             x.client.auth.jwt.read_role("other", path=x.name),
             x.client.auth.jwt.list_roles(path=x.name),
             x.client.auth.jwt.delete_role("other", path=x.name),
-            x.client.auth.jwt.read_config(path=x.name),
         ],
     ),
+    Row("jwt-config", setup=create_jwt, vault=rewrite_jwt_config),
     Row(
         "auth-methods",
         vault=lambda x: [
