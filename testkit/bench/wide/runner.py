@@ -86,14 +86,13 @@ class Runner:
     async def _add_unrelated(
         self, service: Service, axis: Axis, quantity: int, session: Session
     ) -> None:
-        count = quantity if axis is Axis.ENTRIES else self._scale(service.entries)
-        entries = Case(session, "entries", SMALL_BYTES, count)
-        await session.enter_async_context(entries.cleanups)
-        await service.add_entries(entries)
-        if axis is Axis.BULK:
-            await service.add_bulk(
-                Case(session, "bulk", quantity, self._scale(service.bulk_values))
-            )
+        if axis is Axis.ENTRIES:
+            add, case = service.add_entries, Case(session, "entries", SMALL_BYTES, quantity)
+        else:
+            count = self._scale(service.bulk_values)
+            add, case = service.add_bulk, Case(session, "bulk", quantity, count)
+        await session.enter_async_context(case.cleanups)
+        await add(case)
 
     async def _measure_idle_nodes(
         self, service: Service, axis: Axis, sessions: Mapping[int, Session]

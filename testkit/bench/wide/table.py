@@ -134,5 +134,5 @@ class Service:
     add_bulk: Callable[[Case], Awaitable[object]]
     clean: Step = lambda _: None
     entries: int = 1000
-    bulk_values: int = 100
+    bulk_values: int = 50
     bulk_bytes: int = VALUE.usual

@@ -265,5 +265,5 @@ ROWS: Final = (
     *common.ROWS,
 )
 SERVICE: Final = Service(
-    "cache", "cache", ROWS, add_entries, add_bulk, clean, entries=2000, bulk_values=200
+    "cache", "cache", ROWS, add_entries, add_bulk, clean, entries=2000, bulk_values=100
 )

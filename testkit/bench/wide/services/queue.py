@@ -583,5 +583,4 @@ SERVICE: Final = Service(
     add_entries,
     add_bulk,
     clean,
-    bulk_values=50,
 )

@@ -306,5 +306,4 @@ SERVICE: Final = Service(
     (*MAINTENANCE_ROWS, *store_access.ROWS, *SECRET_ROWS, *common.ROWS),
     add_entries,
     add_bulk,
-    bulk_values=50,
 )
