@@ -18,6 +18,7 @@ ITEMS_PER_GROUP: Final = 10
 BACKLOG: Final = constant(1000)
 MAX_BATCH: Final = 1000
 AWS_BATCH: Final = 10  # The largest batch of SQS and SNS.
+AWS_BATCHES: Final = linear(3 * AWS_BATCH)
 ACCOUNT: Final = "000000000000"
 TAGS: Final = [{"Key": "team", "Value": "shop"}]
 
@@ -262,8 +263,18 @@ MESSAGE_ROWS: Final = (
             "POST /produce", queue=x.name, messages=[{"body": value} for value in x.values]
         ),
         command=lambda x: x.run("send", x.name, "--lines", stdin="\n".join(x.values)),
+    ),
+    Row(
+        "send-batches",
+        count=AWS_BATCHES,
+        setup=create,
         sqs=lambda x: send_batches(
             x, lambda e: x.client.send_message_batch(QueueUrl=url(x), Entries=e), "MessageBody"
+        ),
+        sns=lambda x: send_batches(
+            x,
+            lambda e: x.client.publish_batch(TopicArn=arn(x, "sns"), PublishBatchRequestEntries=e),
+            "Message",
         ),
     ),
     Row(
@@ -288,6 +299,11 @@ MESSAGE_ROWS: Final = (
         client=lambda x: receive(x, lambda message: message.ack(), x.count),
         http=receive_batch_http,
         command=lambda x: x.run("receive", x.name, "--max", x.count),
+    ),
+    Row(
+        "receive-batches",
+        count=AWS_BATCHES,
+        prepare=refill,
         sqs=lambda x: receive_batches_sqs(x, x.client.delete_message_batch),
     ),
     Row(
@@ -335,8 +351,8 @@ MESSAGE_ROWS: Final = (
         sqs=lambda x: receive_sqs(x, x.client.change_message_visibility, VisibilityTimeout=HOUR_S),
     ),
     Row(
-        "extend-many",
-        count=linear(10),
+        "extend-batches",
+        count=AWS_BATCHES,
         prepare=refill,
         sqs=lambda x: receive_batches_sqs(
             x, x.client.change_message_visibility_batch, VisibilityTimeout=HOUR_S
@@ -487,11 +503,6 @@ TOPIC_ROWS: Final = (
         count=BATCH,
         setup=create,
         client=lambda x: x.client.publish_many(x.name, x.values),
-        sns=lambda x: send_batches(
-            x,
-            lambda e: x.client.publish_batch(TopicArn=arn(x, "sns"), PublishBatchRequestEntries=e),
-            "Message",
-        ),
     ),
     publish_to("publish-to-all", linear(20), lambda _: "all"),
     publish_to("publish-to-one", constant(50), lambda x: x.names[0]),
