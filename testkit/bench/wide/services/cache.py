@@ -119,8 +119,9 @@ ROWS: Final = (
     Row(
         "get-many-absent",
         count=BATCH,
-        client_and_django=lambda x: x.client.get_many(x.names),
-        http=lambda x: x.http("POST /mread", keys=x.names),
+        prepare=lambda x: [x.create_name() for _ in x.names],  # The node caches a key's absence.
+        client_and_django=lambda x: x.client.get_many(x.prepared),
+        http=lambda x: x.http("POST /mread", keys=x.prepared),
     ),
     Row(
         "set",
