@@ -23,7 +23,7 @@ class Case:
         count: The number of items.
         name: A name for a key, a queue or a lock, which stays the same for all calls.
         new_name: Another such name, which changes before each call.
-        names: `count` further names. All names are random, so they lie among the unrelated ones.
+        names: `count` further names. All names are random, so they sort among unrelated ones.
         children: `count` names that start with `name` and a slash.
         value: Random text.
         values: `value`, repeated `count` times.
