@@ -41,6 +41,8 @@ class Condition(Struct, frozen=True):
     """The conditions that `test` combines, if any. A costly match runs them one at a time."""
     is_exclusion: bool = False
     """Whether an existing value must satisfy none of the `parts`, instead of at least one."""
+    constants: frozenset[object] = frozenset()
+    """If there are any, only a value that equals one of them can pass the test."""
 
 
 def parse_conditions(value: object) -> Condition:
@@ -109,7 +111,7 @@ def _parse_constants(constants: Sequence[object]) -> Condition:
             return value in keywords
         return _is_number(value) and _to_comparable(value) in numbers
 
-    return Condition(test, steps=2)
+    return Condition(test, steps=2, constants=frozenset(texts | numbers | keywords))
 
 
 def _parse_text_test(name: str, text: object) -> Condition:

@@ -19,7 +19,7 @@ The key `customer.country` addresses the same field, and also a field with that 
 from collections.abc import Generator, Mapping
 from functools import cached_property
 from itertools import accumulate
-from typing import Any, Final
+from typing import Any, Final, NamedTuple
 
 import msgspec
 
@@ -57,6 +57,13 @@ The unit is the *step*, which is the cost of comparing two short strings.
 """
 
 
+class Field(NamedTuple):
+    """A header, or a field at the top level of the body."""
+
+    name: str
+    is_in_body: bool
+
+
 class Candidate:
     """A message to be matched. Its JSON is decoded at most once, when a filter first needs it."""
 
@@ -79,6 +86,11 @@ class Candidate:
             text = body.encode()
             body = _decode(text)
         return body if isinstance(body, dict) and not _is_too_deep(text) else None
+
+    def value_of(self, field: Field) -> object:
+        """Return the value of a field, or `MISSING`."""
+        fields = self.body if field.is_in_body else self.headers
+        return MISSING if fields is None else fields.get(field.name, MISSING)
 
 
 class _Policy:
@@ -147,6 +159,12 @@ class Filter:
         )
         self.direct_steps = sum(condition.steps for condition in conditions.values()) + 1
         """The cost of `match_directly`."""
+        self.required_constants = {
+            Field(name, is_for_body): condition.constants
+            for name, condition in conditions.items()
+            if condition.constants and not (is_for_body and "." in name)
+        }
+        """The fields that must equal one of their constants, or be a list that contains one."""
 
     def match_directly(self, message: Candidate) -> bool | None:
         """Match cheap conditions on single values. Return None if the match needs `start`.

@@ -5,10 +5,12 @@ import json
 from itertools import count
 from pathlib import Path
 from typing import Any
+from unittest import mock
 
 import msgspec
 import pytest
 
+from message_queue.core.delivery import topics
 from message_queue.core.delivery.message import TOPIC_LOG_PREFIX
 from message_queue.core.operations import (
     ConfigureTopic,
@@ -30,8 +32,11 @@ from message_queue.core.operations import (
     Unsubscribe,
 )
 from message_queue.core.placement.ring import PARTITIONS, partition_of
+from message_queue.core.topic_filter import Filter
 from message_queue.node.node import QueueNode
+from message_queue.node.partition import partition_leader
 from message_queue.node.service import NodeService
+from message_queue.node.topics.fanout import Fanout
 from queue_support.sim.scripted import ScriptedCluster, bodies, run_script
 
 pytestmark = [pytest.mark.sim, pytest.mark.full]
@@ -258,3 +263,89 @@ def test_batch_size_is_limited_by_the_number_of_subscriptions(tmp_path: Path) ->
         assert (await cluster.request(publish(*range(801)))).status == 400
 
     run_script(tmp_path, script, nodes=1)
+
+
+async def subscribe_tenants(cluster: ScriptedCluster, count: int) -> None:
+    for tenant in range(count):
+        subscription = Subscription({"kind": "order", "tenant": tenant})
+        await cluster.call(Subscribe("orders", f"q{tenant}", subscription))
+
+
+def publish_for_tenants(*tenants: int) -> Publish:
+    """Return a publish with a message for each tenant, whose body is its position in the batch."""
+    messages = [
+        NewMessage(b"%d" % position, b'{"kind":"order","tenant":%d}' % tenant)
+        for position, tenant in enumerate(tenants)
+    ]
+    return Publish("orders", tuple(map(Publication, messages)))
+
+
+def spy(cls: type, name: str) -> Any:
+    return mock.patch.object(cls, name, autospec=True, side_effect=getattr(cls, name))
+
+
+def test_message_is_matched_and_read_only_for_its_recipient(tmp_path: Path) -> None:
+    async def script(cluster: ScriptedCluster) -> None:
+        await subscribe_tenants(cluster, 30)
+        await cluster.configure("q0", max_length=1)
+        await cluster.call(publish_for_tenants(0, 0))
+        with spy(Filter, "match_directly") as match, spy(Fanout, "receives") as receives:
+            await cluster.call(publish_for_tenants(*range(1, 11), *range(1, 11)))
+        assert match.call_count <= 2 * 20  # The first filter is indexed by the shared header.
+        assert sum(call.args[1].queue != "q0" for call in receives.call_args_list) == 20
+        assert bodies(await cluster.consume("q3")) == [2, 12]
+        assert [queue for queue, count in (await pending(cluster)).items() if count] == ["q0"]
+
+    run_script(tmp_path, script, nodes=1)
+
+
+def test_delivery_to_all_subscribers_checks_each_one_a_few_times(tmp_path: Path) -> None:
+    async def script(cluster: ScriptedCluster) -> None:
+        for number in range(40):
+            await cluster.call(Subscribe("orders", f"q{number}"))
+        with spy(topics.Subscriber, "lacks") as lacks, spy(topics.Topic, "position") as position:
+            await cluster.call(publish(1))
+        assert lacks.call_count + position.call_count <= 5 * 40
+        assert not any((await pending(cluster)).values())
+
+    run_script(tmp_path, script, nodes=1)
+
+
+@pytest.mark.parametrize("has_power_cut", [False, True])
+def test_stalled_subscriber_receives_more_messages_than_it_has_spans(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, has_power_cut: bool
+) -> None:
+    async def script(cluster: ScriptedCluster) -> None:
+        await subscribe_tenants(cluster, 3)
+        await cluster.configure("q0", max_length=1)
+        await cluster.call(publish_for_tenants(*[0, 1] * 10))
+        fanout = cluster.roles("orders")[0].node.leaders[partition_of("orders")].fanout
+        assert len(fanout.topics.subscriber("orders", "q0").spans) <= 3
+        if has_power_cut:
+            cluster.power_cut()
+            await cluster.start_all()
+        await cluster.call(publish_for_tenants(2, 0))
+        await cluster.configure("q0", max_length=None)
+        await cluster.sleep(2)
+        assert bodies(await cluster.consume("q0")) == [*range(0, 20, 2), 1]
+        assert bodies(await cluster.consume("q1")) == [*range(1, 20, 2)]
+        assert held_messages(cluster) == 22  # The topic's log is empty.
+
+    monkeypatch.setattr(topics, "MAX_SPANS", 3)
+    run_script(tmp_path, script, nodes=1)
+
+
+def test_publish_that_commits_after_its_timeout_is_delivered(tmp_path: Path) -> None:
+    async def script(cluster: ScriptedCluster) -> None:
+        await subscribe_tenants(cluster, 2)
+        owner, *followers = cluster.roles("orders")
+        for follower in followers:
+            follower.process.pause()
+        with mock.patch.object(partition_leader, "COMMIT_TIMEOUT_S", 0.01):
+            response = await cluster.request(publish_for_tenants(1), owner)
+        assert json.loads(response.body)["error"] == "No quorum"
+        for follower in followers:
+            follower.process.resume()
+        assert bodies(await cluster.consume("q1", wait_ms=2000)) == [0]
+
+    run_script(tmp_path, script)

@@ -129,6 +129,8 @@ class PartitionMachine:
         self.tags = EpochTags(epoch, tag)
         self.changed_topics: set[str] = set()
         """The topics whose log or subscribers have changed. The node clears this set."""
+        self.on_published: Callable[[str, int, list[bytes]], None] = lambda *_: None
+        """Receives a topic, an LSN, and the entries of its log that have committed from there."""
         self.keep_bodies = True
         """Whether newly stored messages keep their bodies in memory."""
         self.finished: list[tuple[int, Result | None]] = []
@@ -238,7 +240,8 @@ class PartitionMachine:
         """Restore the previous leader's leases. Call this last."""
         self.dedupe_window.sort()
         for name in self.queues.table.by_name:
-            self._report_if_topic_log(name)
+            if name.startswith(TOPIC_LOG_PREFIX):
+                self.changed_topics.add(name.removeprefix(TOPIC_LOG_PREFIX))
         for lease in decode_leases(leases):
             self.queues.leases.restore(lease, now_ms)
         self.collect()
@@ -644,8 +647,11 @@ class PartitionMachine:
         first = lsn = produce_batch.first_lsn
         for run in produce_batch.runs:
             self.queues.put_run(lsn, run.meta, run.bodies, self.keep_bodies, now_ms)
+            if produce_batch.queue.startswith(TOPIC_LOG_PREFIX):
+                topic = produce_batch.queue.removeprefix(TOPIC_LOG_PREFIX)
+                self.changed_topics.add(topic)
+                self.on_published(topic, lsn, run.bodies)
             lsn += len(run.bodies)
-        self._report_if_topic_log(produce_batch.queue)
         batch_ids = ids_of(self.partition, self.tags.tagged(first), produce_batch.messages)
         for request in produce_batch.requests:
             if not request.token:
@@ -656,10 +662,6 @@ class PartitionMachine:
                     ids.insert(index, id_bytes(self.partition, self.tags.tagged(mark.message_lsn)))
             result = Produced(produce_batch.queue, ids, request.duplicates, request.batch)
             self.finished.append((request.token, result))
-
-    def _report_if_topic_log(self, queue: str) -> None:
-        if queue.startswith(TOPIC_LOG_PREFIX):
-            self.changed_topics.add(queue.removeprefix(TOPIC_LOG_PREFIX))
 
     def _release_storing(self, produce_batch: ProduceBatch) -> None:
         """Stop counting a batch's messages as being stored."""

@@ -15,6 +15,11 @@ LSN in the log (`inbox.py`). It skips everything up to that position, so a trans
 after any failure. A message leaves the log when all subscribers have it. `copies.py` has the rules
 for each subscriber's copy.
 
+When an entry commits, the leader *assigns* it to the subscribers that it names. Those *lag* until
+they have received it. Every other subscriber is at the end of the log by definition, so an entry
+costs nothing for a subscriber that skips it. A new leader does not know which queues the entries
+name, and assigns each subscriber the whole log after its last known position.
+
 While one subscriber lags, the log keeps messages that the others already have. The topic then
 stores its *progress*, the positions of all subscribers, so that the next leader does not start
 over. The queue's own position is not enough, because a deleted queue stores none for the copies
@@ -29,13 +34,14 @@ memory limit and the queue's retention bound the messages that are pending for a
 
 from collections.abc import Collection, Mapping, Sequence
 from functools import partial
+from itertools import groupby
 from typing import Final
 
 import msgspec
 from msgspec import Struct
 from msgspec.structs import replace
 
-from message_queue.core.delivery.copies import SEPARATOR, LoggedMessage
+from message_queue.core.delivery.copies import SEPARATOR, LoggedMessage, logged_message_decoder
 from message_queue.core.delivery.drops import Drop, DropReason
 from message_queue.core.delivery.machine import PartitionMachine
 from message_queue.core.delivery.message import KEPT_KEY, TOPIC_LOG_PREFIX
@@ -50,6 +56,7 @@ from message_queue.core.delivery.results import (
     TopicDeleted,
     TopicDescription,
 )
+from message_queue.core.filter_index import FilterIndex
 from message_queue.core.ids import lsn_from_wire
 from message_queue.core.operations import (
     MAX_BATCH,
@@ -76,15 +83,17 @@ MAX_COPIES: Final = 100_000
 
 Each entry stores the names of its targets.
 """
-type Matches = dict[Filter, set[int]]
-"""For each filter, the positions of the matching messages in a publish."""
+MAX_SPANS: Final = 100
+"""The limit on `Subscriber.spans`. Once it is reached, the last span grows instead."""
+type Matches = list[list[Filter]]
+"""For each message of a publish, the filters that match it."""
 
 
 class LogEntry(Struct, frozen=True):
     """A published message that is about to be stored in its topic's log."""
 
     message: NewMessage
-    copies: int
+    queues: list[str]
     provisional_id: str
     position: int
     """The message's position in its batch."""
@@ -105,10 +114,11 @@ class Subscriber(Struct, eq=False):
     """The compiled filter, or None if the queue receives every message or has unsubscribed."""
     since: int
     """The partition's last LSN when the subscription was created. Only later messages match."""
-    position: int
-    """The queue is known to have all of its messages up to this LSN. It is at least `since`."""
-    is_sending: bool = False
-    """Whether a task is transferring messages. At most one does, which preserves their order."""
+    spans: list[tuple[int, int]] = []
+    """The (first, last) LSNs of the parts of the log that the subscriber must still read, in order.
+
+    They contain every committed entry that the queue lacks, and possibly others.
+    """
     is_stalled: bool = False
     """Whether the last transfer failed, for example because the queue is full."""
     match_steps: int = 0
@@ -118,6 +128,16 @@ class Subscriber(Struct, eq=False):
     def is_kept(self) -> bool:
         """Whether the queue was made permanent, so that only a deletion removes it."""
         return KEPT_KEY in self.options.attributes
+
+    def lacks(self, lsn: int) -> bool:
+        """Return whether the queue may lack one of its messages up to an LSN."""
+        return bool(self.spans) and self.spans[0][0] <= lsn
+
+    def advance(self, position: int) -> None:
+        """Record that the queue has all of its messages up to an LSN."""
+        self.spans = [
+            (max(first, position + 1), last) for first, last in self.spans if last > position
+        ]
 
     def match(self, message_filter: Filter, message: Candidate) -> Steps[bool]:
         """Match a message. Give up and return False once the subscriber has another filter."""
@@ -140,6 +160,40 @@ class Topic(Struct, eq=False):
     subscribers: dict[str, Subscriber] = {}
     progress: dict[str, int] = {}
     """The positions that were last stored, by queue."""
+    filters: FilterIndex[Subscriber] = msgspec.field(default_factory=FilterIndex)
+    """The subscribers that have a filter."""
+    unfiltered: dict[str, None] = {}
+    """The queues of the other subscribers."""
+    end: int = 0
+    """The LSN up to which the log has been assigned. No committed entry follows it."""
+    lagging: set[Subscriber] = set()
+    """The subscribers that have a task, or are `woken`. Only these can have `spans`.
+
+    A subscriber has at most one task, which preserves the order of its messages.
+    """
+    woken: list[Subscriber] = []
+    """The lagging subscribers that have no task yet. The node clears this list."""
+
+    def position(self, subscriber: Subscriber) -> int:
+        """Return the LSN up to which a queue is known to have all of its messages."""
+        return subscriber.spans[0][0] - 1 if subscriber.spans else self.end
+
+    def assign(self, subscriber: Subscriber, first: int, last: int) -> None:
+        """Make a subscriber read a part of the log that follows all of its spans."""
+        spans = subscriber.spans
+        if spans and (spans[-1][1] == self.end or len(spans) == MAX_SPANS):
+            first, _ = spans.pop()
+        spans.append((first, last))
+        if subscriber not in self.lagging:
+            self.lagging.add(subscriber)
+            self.woken.append(subscriber)
+
+    def stop_matching(self, subscriber: Subscriber) -> None:
+        """Exclude a subscriber from later publishes, and end its running match."""
+        self.unfiltered.pop(subscriber.queue, None)
+        if subscriber.filter is not None:
+            self.filters.remove(subscriber.filter)
+        subscriber.filter = None
 
 
 _progress_decoder = msgspec.json.Decoder(dict[str, int])
@@ -157,6 +211,7 @@ class PartitionTopics:
     def __init__(self, machine: PartitionMachine) -> None:
         self.by_name: dict[str, Topic] = {}
         self._machine = machine
+        machine.on_published = self._assign_entries
 
     def restore(self, settings: Mapping[str, bytes]) -> list[str]:
         """Restore the topics from a partition's settings, and describe any that are unreadable."""
@@ -174,23 +229,42 @@ class PartitionTopics:
             except msgspec.MsgspecError as error:
                 unreadable.append(f"the setting {key!r}: {error}")
             for queue, subscriber in topic.subscribers.items():
-                subscriber.position = max(subscriber.since, topic.progress.get(queue, 0))
+                subscriber.advance(topic.progress.get(queue, 0))
         return unreadable
 
     def _apply(self, key: str, value: bytes) -> None:
         """Apply a committed setting. A subscription implies that its topic exists."""
         name, _, queue = key.removeprefix(TOPIC_PREFIX).partition(SEPARATOR)
-        topic = self.by_name.setdefault(name, Topic(name))
+        topic = self.by_name.setdefault(name, Topic(name, end=self._machine.committed_lsn))
         if not queue:
             topic.attributes = _attributes_decoder.decode(value)
             return
         stored = _subscription_decoder.decode(value)
         options = stored.options
         message_filter = None if options.filter is None else parse_filter(options.filter)
-        subscriber = topic.subscribers.setdefault(
-            queue, Subscriber(queue, options, message_filter, stored.since, stored.since)
-        )
+        if (subscriber := topic.subscribers.get(queue)) is None:
+            subscriber = topic.subscribers[queue] = Subscriber(queue, options, None, stored.since)
+            table = self._machine.queues.table
+            if table.backlog_spans_after(TOPIC_LOG_PREFIX + name, 0, stored.since, 1):
+                topic.assign(subscriber, stored.since + 1, topic.end)
+                self._machine.changed_topics.add(name)
+        topic.stop_matching(subscriber)
         subscriber.options, subscriber.filter, subscriber.match_steps = options, message_filter, 0
+        if message_filter is None:
+            topic.unfiltered[queue] = None
+        else:
+            topic.filters.add(message_filter, subscriber)
+
+    def _assign_entries(self, name: str, lsn: int, entries: list[bytes]) -> None:
+        """Assign committed entries, starting at `lsn`, to the subscribers that they name."""
+        if (topic := self.by_name.get(name)) is None:
+            return
+        for targets, run in groupby(logged_message_decoder.decode(raw).targets for raw in entries):
+            last = lsn + len(list(run)) - 1
+            for queue in targets.split(SEPARATOR):
+                if (subscriber := topic.subscribers.get(queue)) is not None:
+                    topic.assign(subscriber, lsn, last)
+            topic.end, lsn = last, last + 1
 
     # Changes
 
@@ -252,8 +326,9 @@ class PartitionTopics:
         def remove() -> None:
             topic = self.by_name.get(op.topic)
             if topic is not None and (subscriber := topic.subscribers.pop(op.queue, None)):
-                subscriber.filter = None  # This ends its running match.
+                topic.stop_matching(subscriber)
                 pending = self.pending(topic, subscriber)
+                subscriber.advance(topic.end)
                 self._machine.record_drop(
                     Drop(DropReason.UNSUBSCRIBED, op.queue, pending, op.topic)
                 )
@@ -284,17 +359,12 @@ class PartitionTopics:
 
     def store_progress(self, topic: Topic) -> None:
         """Store the subscribers' positions if they have changed and a subscriber lags."""
-        subscribers = topic.subscribers.values()
-        progress = {subscriber.queue: subscriber.position for subscriber in subscribers}
-        if len(set(progress.values())) < 2 or progress == topic.progress:
-            return
-        if (
-            any(subscriber.is_stalled for subscriber in subscribers)
-            or self._machine.queues.table.backlog_count_after(
-                TOPIC_LOG_PREFIX + topic.name, min(progress.values())
-            )
-            > MAX_BATCH
-        ):
+        if not any(subscriber.is_stalled for subscriber in topic.lagging):
+            last = min(topic.lagging, key=topic.position, default=None)
+            if last is None or self.pending(topic, last) <= MAX_BATCH:
+                return
+        progress = {queue: topic.position(item) for queue, item in topic.subscribers.items()}
+        if len(set(progress.values())) > 1 and progress != topic.progress:
             topic.progress = progress
             self._machine.store_note(0, PROGRESS_PREFIX + topic.name, msgspec.json.encode(progress))
 
@@ -315,28 +385,30 @@ class PartitionTopics:
         """Match a publish against its topic's filters.
 
         Subscriptions can change while the match is paused, so further rounds cover the new filters.
-        The result has every filter that the topic has when the match returns.
+        The result covers every filter that the topic has when the match returns.
         """
-        matches: Matches = {}
-        while undecided := {
-            subscriber.filter: subscriber
-            for subscriber in self.subscribers(op.topic)
-            if subscriber.filter is not None and subscriber.filter not in matches
-        }:
-            matches |= {message_filter: set() for message_filter in undecided}
-            for position, publication in enumerate(op.messages):
+        matches: Matches = [[] for _ in op.messages]
+        decided: set[Filter] = set()
+        while (topic := self.by_name.get(op.topic)) and (
+            undecided := set(topic.filters.owners) - decided
+        ):
+            decided |= undecided
+            for publication, matching in zip(op.messages, matches, strict=True):
                 message = publication.message
                 candidate = Candidate(publication.attributes or message.headers, message.body)
-                yield candidate.size_bytes // CHARS_PER_STEP  # The cost of decoding it.
-                for message_filter, subscriber in undecided.items():
-                    if subscriber.filter is not message_filter:  # It has changed during a pause.
+                yield candidate.size_bytes // CHARS_PER_STEP + topic.filters.steps
+                for message_filter in topic.filters.find(candidate):
+                    # The filter may have been added or removed during a pause.
+                    subscriber = topic.filters.owners.get(message_filter)
+                    if subscriber is None or message_filter not in undecided:
+                        yield 1
                         continue
                     subscriber.match_steps += message_filter.direct_steps
                     yield message_filter.direct_steps
                     if (is_match := message_filter.match_directly(candidate)) is None:
                         is_match = yield from subscriber.match(message_filter, candidate)
                     if is_match:
-                        matches[message_filter].add(position)
+                        matching.append(message_filter)
         return matches
 
     def log_entries(self, op: Publish, matches: Matches, now_ms: int) -> list[LogEntry] | None:
@@ -348,13 +420,10 @@ class PartitionTopics:
         if topic is None:
             return None
         entries: list[LogEntry] = []
+        owners = topic.filters.owners
         for position, publication in enumerate(op.messages):
-            queues = [
-                queue
-                for queue, subscriber in topic.subscribers.items()
-                if subscriber.filter is None or position in matches[subscriber.filter]
-            ]
-            if queues:
+            matching = [owners[item].queue for item in matches[position] if item in owners]
+            if queues := [*topic.unfiltered, *matching]:
                 logged = LoggedMessage(
                     SEPARATOR.join(["", *queues, ""]),
                     now_ms,
@@ -365,7 +434,7 @@ class PartitionTopics:
                 entry = NewMessage(
                     msgspec.msgpack.encode(logged), dedupe_id=publication.message.dedupe_id
                 )
-                entries.append(LogEntry(entry, len(queues), publication.provisional_id, position))
+                entries.append(LogEntry(entry, queues, publication.provisional_id, position))
         return entries
 
     def show(self, op: ShowTopic) -> Result:
@@ -382,9 +451,10 @@ class PartitionTopics:
 
     def pending(self, topic: Topic, subscriber: Subscriber, after: int = 0) -> int:
         """Return the length of the log after a subscriber's position, whatever its filter skips."""
-        log_name = TOPIC_LOG_PREFIX + topic.name
+        if not subscriber.spans:
+            return 0
         return self._machine.queues.table.backlog_count_after(
-            log_name, max(subscriber.position, after)
+            TOPIC_LOG_PREFIX + topic.name, max(topic.position(subscriber), after)
         )
 
     def describe(

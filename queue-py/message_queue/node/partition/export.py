@@ -145,7 +145,7 @@ def _pending_copies(
         return
     logged = logged_message_decoder.decode(body)
     for queue, subscriber in sorted(topic.subscribers.items()):
-        if queue > after_queue and subscriber.position < lsn and logged.is_for(queue):
+        if queue > after_queue and subscriber.lacks(lsn) and logged.is_for(queue):
             record = None
             if (copy := leader.fanout.copy_for(subscriber, topic, lsn, logged)) is not None:
                 copy = msgspec.structs.replace(copy, wall_ms=meta.wall_ms)

@@ -1,6 +1,6 @@
 """Delivery of published messages from a topic's log to the subscribed queues.
 
-`core/delivery/topics.py` describes the protocol. Each subscriber has its own task and its own
+`core/delivery/topics.py` describes the protocol. Each lagging subscriber has its own task and
 position in the log, so a queue that is full or unreachable delays no other queue. A new leader
 starts at the stored progress or at the beginning of the log, and each subscriber's first response
 moves it to where its predecessor stopped.
@@ -11,6 +11,7 @@ import logging
 from bisect import bisect_right
 from collections import deque
 from functools import partial
+from itertools import chain
 from typing import TYPE_CHECKING, Any, Final, NamedTuple
 
 import msgspec
@@ -61,6 +62,15 @@ class _WaitingPublish(NamedTuple):
     position: int
     respond: partial[None]
     timer: asyncio.TimerHandle
+    recipients: list[Subscriber]
+    """The subscribers that may still lack one of its messages."""
+
+    def is_delivered(self) -> bool:
+        """Return whether each recipient has its copies or is stalled. Amortized O(1)."""
+        recipients = self.recipients
+        while recipients and (recipients[-1].is_stalled or not recipients[-1].lacks(self.position)):
+            recipients.pop()
+        return not recipients
 
 
 class Fanout:
@@ -95,7 +105,7 @@ class Fanout:
                 entry.provisional_id: publication_id(entry_id)
                 for entry, entry_id in zip(entries, entry_ids, strict=True)
             }
-        copies = {entry.position: entry.copies for entry in entries}
+        copies = {entry.position: len(entry.queues) for entry in entries}
         if stored.messages < len(copies):
             indexes = msgspec.json.decode(stored.body)["duplicates"]
             duplicates = [entries[index].position for index in indexes]
@@ -116,11 +126,15 @@ class Fanout:
         timer = asyncio.get_running_loop().call_later(
             DELIVERY_WAIT_S, self._respond_upto, topic, position
         )
-        self._waiting.setdefault(topic, deque()).append(_WaitingPublish(position, respond, timer))
+        queues = dict.fromkeys(chain.from_iterable(entry.queues for entry in entries))
+        recipients = [item for queue in queues if (item := self.topics.subscriber(topic, queue))]
+        publish = _WaitingPublish(position, respond, timer, recipients)
+        self._waiting.setdefault(topic, deque()).append(publish)
 
     def _respond_upto(self, topic: str, position: int) -> None:
+        """Respond to the publishes up to a position, and to the delivered ones that follow them."""
         waiting = self._waiting.get(topic)
-        while waiting and waiting[0].position <= position:
+        while waiting and (waiting[0].position <= position or waiting[0].is_delivered()):
             publish = waiting.popleft()
             publish.timer.cancel()
             publish.respond()
@@ -135,22 +149,13 @@ class Fanout:
     def on_topic_changed(self, name: str) -> None:
         """Start sending a topic's new messages, and removing those that are no longer needed."""
         topic = self.topics.by_name.get(name) or Topic(name)
-        for subscriber in topic.subscribers.values():
-            if not subscriber.is_sending:
-                subscriber.is_sending = True
-                self._node.spawn(self._send_all(topic, subscriber))
+        for subscriber in topic.woken:
+            self._node.spawn(self._send_all(topic, subscriber))
+        topic.woken.clear()
         self._on_progress(topic)
 
     def _on_progress(self, topic: Topic) -> None:
-        if topic.name in self._waiting:
-            positions = [
-                subscriber.position
-                for subscriber in topic.subscribers.values()
-                if not subscriber.is_stalled
-            ]
-            self._respond_upto(
-                topic.name, min(positions, default=self._leader.machine.committed_lsn)
-            )
+        self._respond_upto(topic.name, 0)
         if topic.name not in self._trimming:
             self._trimming.add(topic.name)
             self._node.spawn(self._trim(topic.name))
@@ -168,7 +173,7 @@ class Fanout:
                 self._report_stall(topic, subscriber, status)
             await asyncio.sleep(pause_s)
             pause_s = min(next_pause_s(pause_s, status), MAX_RETRY_S)
-        subscriber.is_sending = False
+        topic.lagging.remove(subscriber)
         self._on_progress(topic)
 
     def _report_stall(self, topic: Topic, subscriber: Subscriber, status: int) -> None:
@@ -180,45 +185,40 @@ class Fanout:
 
     async def _send_next(self, topic: Topic, subscriber: Subscriber) -> int | None:
         """Make one transfer and return its status, or return None if there is nothing to send."""
-        if not self._has_work(topic, subscriber):
+        if not self._has_work(subscriber):
             return None
         async with self._slots.for_queue(subscriber.queue):
             await asyncio.sleep(0)  # Skipping filtered messages must not block the event loop.
-            if not self._has_work(topic, subscriber):
-                return None
             lsns, size = self._next_entries(topic, subscriber)
+            if not lsns:
+                subscriber.advance(topic.end)
             async with self._slots.for_size(size):
-                if not self._has_work(topic, subscriber):
+                if not self._has_work(subscriber):
                     return None
                 return await self._transfer(topic, subscriber, lsns)
 
-    def _has_work(self, topic: Topic, subscriber: Subscriber) -> bool:
-        """Return whether a subscriber needs a transfer. Advance it if it has reached the end."""
-        leader, log_name = self._leader, TOPIC_LOG_PREFIX + topic.name
-        if leader.ended or topic.subscribers.get(subscriber.queue) is not subscriber:
-            return False
-        if leader.machine.queues.table.backlog_spans_after(log_name, 0, subscriber.position, 1):
-            return True
-        subscriber.position = leader.machine.committed_lsn
-        return False
+    def _has_work(self, subscriber: Subscriber) -> bool:
+        return bool(subscriber.spans) and not self._leader.ended
 
     def _next_entries(self, topic: Topic, subscriber: Subscriber) -> tuple[list[int], int]:
         """Return the LSNs for a subscriber's next transfer, and their total size."""
         table = self._leader.machine.queues.table
         limit = 1 if subscriber.is_stalled else MAX_BATCH  # One entry suffices to probe a queue.
-        spans = table.backlog_spans_after(
-            TOPIC_LOG_PREFIX + topic.name, 0, subscriber.position, limit
-        )
         lsns: list[int] = []
         size = 0
-        for first, last in spans:
-            for lsn in range(first, last + 1):
-                entry = table.waiting_batches.entry(lsn)
-                entry_bytes = entry.body_bytes if entry is not None else 0
-                if lsns and size + entry_bytes > MAX_TRANSFER_BYTES:
-                    return lsns, size
-                lsns.append(lsn)
-                size += entry_bytes
+        for start, end in subscriber.spans:
+            count = min(limit - len(lsns), end + 1 - start)
+            spans = table.backlog_spans_after(TOPIC_LOG_PREFIX + topic.name, 0, start - 1, count)
+            for first, last in spans:
+                for lsn in range(first, min(last, end) + 1):
+                    entry = table.waiting_batches.entry(lsn)
+                    entry_bytes = entry.body_bytes if entry is not None else 0
+                    if lsns and size + entry_bytes > MAX_TRANSFER_BYTES:
+                        return lsns, size
+                    lsns.append(lsn)
+                    size += entry_bytes
+            if len(lsns) == limit:
+                break
         return lsns, size
 
     async def _transfer(self, topic: Topic, subscriber: Subscriber, lsns: list[int]) -> int:
@@ -258,7 +258,7 @@ class Fanout:
                 self._report_drop(DropReason.QUEUE_DELETED, topic, subscriber, len(copies))
             else:
                 position = lsn_from_wire(position_decoder.decode(response.body))
-        subscriber.position = position
+        subscriber.advance(position)
         self._report_drop(
             DropReason.COPY_EXPIRED, topic, subscriber, bisect_right(expired, position)
         )
@@ -305,10 +305,7 @@ class Fanout:
                 break
             topic = self.topics.by_name.get(name) or Topic(name)
             self.topics.store_progress(topic)
-            upto = min(
-                [subscriber.position for subscriber in topic.subscribers.values()],
-                default=leader.machine.committed_lsn,
-            )
+            upto = min(map(topic.position, topic.lagging), default=leader.machine.committed_lsn)
             is_unfinished = leader.machine.trim(TOPIC_LOG_PREFIX + name, upto)
             if leader.machine.batched:
                 leader.process_output()

@@ -5,6 +5,7 @@ from typing import Any
 
 import pytest
 
+from message_queue.core.filter_index import FilterIndex
 from message_queue.core.topic_filter import (
     MAX_BODY_DEPTH,
     Candidate,
@@ -24,6 +25,11 @@ def run_match(document: object, headers: object, body: object) -> tuple[bool, li
     except StopIteration as end:
         is_match = end.value
     assert parse_filter(document).match_directly(message) in (None, is_match)
+    index, message_filter = FilterIndex[None](), parse_filter(document)
+    index.add(message_filter, None)
+    assert index.find(message) == [message_filter] or not is_match
+    index.remove(message_filter)
+    assert (index.find(message), index.steps) == ([], 0)
     return is_match, costs
 
 
