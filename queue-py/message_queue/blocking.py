@@ -20,11 +20,12 @@ A forked child that continues a `consume` loop gets its own subscription.
 
 import os
 import sys
-from collections.abc import AsyncGenerator, Callable, Coroutine, Generator
+from collections.abc import AsyncGenerator, Callable, Coroutine, Generator, Iterator
 from contextlib import aclosing, closing
 from copy import copy
 from functools import partial, wraps
 from inspect import signature
+from itertools import chain
 from threading import current_thread
 from types import TracebackType
 from typing import Any, Concatenate, Self
@@ -52,8 +53,10 @@ from message_queue.client import (
     WrongService,
     tracing,
 )
+from message_queue.client.bodies import BodyDecoder
 from message_queue.client.leases import sigterm_handler
 from message_queue.client.message import delivery_of
+from message_queue.client.offers import Offers
 from message_queue.client.requests import list_bodies
 from message_queue.vendor.nodekit.client.runtime import forking
 from message_queue.vendor.nodekit.client.runtime.background import Pending, shared_loop
@@ -146,36 +149,47 @@ def _wrap_settlement[**P](
     return call
 
 
-def _release_unreceived[**P, T = Any](
-    consume: Callable[Concatenate[client.QueueClient, P], AsyncGenerator[client.Message[T]]],
-) -> Callable[Concatenate[client.QueueClient, P], AsyncGenerator[Message[T]]]:
-    """Wrap `consume`, so that a message that never reaches the caller returns to its queue.
+type _Handover[T] = tuple[Offers, BodyDecoder[T]]
 
-    That happens if an exception from a signal handler interrupts the caller just as a message
-    arrives.
+
+def _hand_over[**P, T = Any](
+    consume: Callable[Concatenate[client.QueueClient, P], AsyncGenerator[client.Message[T]]],
+) -> Callable[Concatenate[client.QueueClient, P], AsyncGenerator[_Handover[T]]]:
+    """Wrap `consume`, so that it yields each message together with offers of the next ones.
+
+    A message that never reaches the caller returns to its queue. That happens if an exception from
+    a signal handler interrupts the caller just as it takes the message.
     """
 
     @wraps(consume)
     async def call(
         self: client.QueueClient, /, *args: P.args, **kwargs: P.kwargs
-    ) -> AsyncGenerator[Message[T]]:
-        message = None
+    ) -> AsyncGenerator[_Handover[T]]:
+        offers = None
         try:
             async with aclosing(consume(self, *args, **kwargs)) as messages:
-                async for inner in messages:
-                    yield (message := Message(inner))
+                async for message in messages:
+                    delivery = delivery_of(message)
+                    offers = delivery.subscription.start_offers(delivery)
+                    yield offers, message._decode
+                    offers = None
         finally:
-            if message is not None and not message._is_received:
-                delivery_of(message.inner()).settle_in_background("release")
+            if offers is not None and offers.unreceived is not None:
+                offers.unreceived.release_if_unsettled()
 
     return call
+
+
+def _receive[T](handover: _Handover[T]) -> Iterator[Message[T]]:
+    offers, decode = handover
+    return (Message(client.Message(delivery, decode)) for delivery in offers.take_all())
 
 
 def _wrap_consume[**P, T = Any](
     consume: Callable[Concatenate[client.QueueClient, P], AsyncGenerator[client.Message[T]]],
 ) -> Callable[Concatenate[QueueClient, P], Generator[Message[T]]]:
     """Wrap `consume` as a generator that starts a new subscription in a forked child."""
-    subscribe = wrap_iterator(_release_unreceived(consume), _mark_received)
+    subscribe = wrap_iterator(_hand_over(consume), _receive)
 
     @wraps(subscribe)
     def call(self: QueueClient, /, *args: P.args, **kwargs: P.kwargs) -> Generator[Message[T]]:
@@ -183,19 +197,14 @@ def _wrap_consume[**P, T = Any](
         while pid != os.getpid():
             pid = os.getpid()
             sigterm_handler.add_user(self)
-            with closing(subscribe(self, *args, **kwargs)) as messages:
-                for message in messages:
+            with closing(subscribe(self, *args, **kwargs)) as handovers:
+                for message in chain.from_iterable(handovers):
                     message._owner, message._loop_span = self, tracing.current_span()
                     yield message
                     if pid != os.getpid():
                         break
 
     return call
-
-
-def _mark_received[T](message: Message[T]) -> Message[T]:
-    message._is_received = True
-    return message
 
 
 class Message[T = Any](Wrapped[client.Message[T]]):
@@ -212,7 +221,6 @@ class Message[T = Any](Wrapped[client.Message[T]]):
 
     def __init__(self, inner: client.Message[T]) -> None:
         self._inner = inner
-        self._is_received = False
         self._loop_span: object = None
         self._detach_trace: tracing.Detach | None = None
         self._owner: QueueClient | None = None  # Keeps the client from being garbage collected.
@@ -252,7 +260,8 @@ class Message[T = Any](Wrapped[client.Message[T]]):
         try:
             if error is None and delivery.can_overlap_ack:
                 delivery.worker, delivery.has_overlapped_ack = None, True
-                shared_loop().call_soon(delivery.ack_without_waiting)
+                delivery.subscription.finished.append(delivery)
+                shared_loop().call_soon(delivery.subscription.ack_finished)
             else:
                 submit(self._inner.__aexit__(exc_type, error, traceback)).result()
         finally:
@@ -409,7 +418,7 @@ class QueueClient(Blocking[client.QueueClient]):
         forking.check()
         inner = self._client
         if inner is not None and inner._is_processing_in(current_thread()):
-            self._closing = inner
+            self._closing, inner._current_session().is_closing = inner, True
             submit(inner._close(current_thread()))
         else:
             self._template._stop.is_set = False  # There may be no open copy that would do this.

@@ -257,9 +257,9 @@ class StreamConnection:
         raise self._failure(item["op"], in_doubt, last_reply, timeout_s)
 
     def send_ack_now(
-        self, partition: int, item: dict[str, Any], *, more: bool
+        self, partition: int, item: dict[str, Any], *, more: bool, flushes: bool
     ) -> asyncio.Future[Reply | None]:
-        """Make a first attempt at an ack, and write it before returning if possible.
+        """Make a first attempt at an ack, and with `flushes`, write it now if possible.
 
         `more` indicates that the next job starts without waiting for the response. The future
         receives the response, which may be an error, or None after a short timeout. In either
@@ -271,7 +271,7 @@ class StreamConnection:
         item["cid"] = cid = self.next_cid()
         deadline = Deadline(self.ticker, self._loop.time() + SINGLE_ROUND_TIMEOUT_S)
         self._submit(route, PendingRequest(cid, encode(item), partition, True, deadline, future))
-        if route.open_link is not None:
+        if flushes and route.open_link is not None:
             route.open_link.flush(lingers=False)  # The next job's own requests must not wait.
         return future
 

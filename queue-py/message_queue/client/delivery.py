@@ -255,6 +255,12 @@ class Delivery:
             and not self.may_be_overtaken
         )
 
+    @property
+    def needs_no_preparation(self) -> bool:
+        """Whether the message can start, and need not wait for a suspect message to finish."""
+        is_gone = self.lost or self.is_removed
+        return self.can_start and not is_gone and self.session.suspect is None
+
     async def begin(self) -> None:
         """Confirm the lease with the server, and report that processing starts.
 
@@ -397,14 +403,17 @@ class Delivery:
             )
         )
 
-    def ack_without_waiting(self) -> None:
-        """Write the ack to the socket, because the next job may block the event loop."""
+    def ack_without_waiting(self, *, flushes: bool = True) -> None:
+        """Write the ack to the socket, because the next job may block the event loop.
+
+        Without `flushes`, the ack is written with the next one, which must follow immediately.
+        """
         self._mark_settled({})
         self.has_overlapped_ack, self._batch, first_attempt = True, None, None
         if monotonic_ms() <= self._expires_ms and not self.lost:
             item = {"op": "ack", "message_id": self.id, "receipt": self.receipt}
             first_attempt = self.session.connection.send_ack_now(
-                self.partition, item, more=self.subscription.can_continue
+                self.partition, item, more=self.subscription.can_continue, flushes=flushes
             )
         self.subscription.track_ack(self._confirm_ack(first_attempt))
 

@@ -57,6 +57,7 @@ class Session:
         consumers: An ordered set of the consumers that may have deliveries in transit.
         acks: An ordered set of the tasks that wait for the responses to overlapped acks.
         suspect: The message that is being processed in isolation, if any.
+        is_closing: Set by the blocking client's thread, before `close` can run on the event loop.
     """
 
     def __init__(self, settings: Settings, timeout_s: float, stop: StopSwitch) -> None:
@@ -68,6 +69,7 @@ class Session:
         self.consumers: dict[Consumer, None] = {}
         self.acks: dict[asyncio.Task[None], None] = {}
         self.suspect: Delivery | None = None
+        self.is_closing = False
         self._settings = settings
         self._generation = forking.generation()
         self._subscriptions: list[Subscription] = []
@@ -96,6 +98,11 @@ class Session:
     def is_usable(self) -> bool:
         """Whether the session can still send anything."""
         return not (self.connection.closed or self.is_inherited or self.loop.is_closed())
+
+    @property
+    def is_stopping(self) -> bool:
+        """Whether no further job may start."""
+        return self.stop.is_set or self.is_closing
 
     @cached_property
     def lease_keeper(self) -> LeaseKeeper:
@@ -254,6 +261,11 @@ class Session:
         if delivery.fields.suspect:
             self.suspect = delivery
 
+    def mark_unstarted(self, delivery: Delivery) -> None:
+        """Undo `mark_started` for an offer that the application has not taken."""
+        delivery.is_started = False
+        self._in_progress.discard(delivery)
+
     def mark_finished(self, delivery: Delivery) -> None:
         """Record that the client no longer holds a message."""
         if self.held.get(delivery.id) is delivery:
@@ -288,7 +300,11 @@ class Session:
         """Wait until no message is being processed, or until the timeout expires."""
         with suppress(TimeoutError):
             async with asyncio.timeout(within_s):
-                while self._in_progress:
+                while True:
+                    for subscription in self._subscriptions:
+                        subscription.withdraw_offers()
+                    if not self._in_progress:
+                        return
                     await self._wait_for_finish()
 
     async def _wait_for_finish(self) -> None:

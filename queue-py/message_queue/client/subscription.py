@@ -29,6 +29,7 @@ from message_queue.client.idle import FAILOVER_S, IdleCheck
 from message_queue.client.items import Reply
 from message_queue.client.leases import Consumer
 from message_queue.client.link import Link
+from message_queue.client.offers import MAX_OFFERS, Offers
 from message_queue.client.session import Session
 from message_queue.core.placement.ring import partition_of
 from message_queue.vendor.nodekit.formats.json_codec import encode
@@ -72,6 +73,10 @@ class Subscription:
         """An ordered set of the tasks that wait for the responses to overlapped acks."""
         self.left_delayed = 0
         """If the subscription has ended for being idle, the `delayed_count` of its last check."""
+        self.finished: deque[Delivery] = deque()
+        """The messages whose jobs another thread has finished, until `ack_finished` acks them."""
+        self.offers: Offers | None = None
+        """The messages that precede the buffer, while another thread may take them."""
         self.link: Link | None = None
         self._requested_visibility_ms = visibility_ms
         self._queue = queue
@@ -200,6 +205,7 @@ class Subscription:
             self.link.ping_if_older(GROUP_PING_INTERVAL_MS)
         if self._consumer is not None:
             self._consumer.received += 1
+        self._add_offers()
         self._arrived.set()
 
     def fail(self, error: QueueError) -> None:
@@ -215,8 +221,9 @@ class Subscription:
         """
         if self.session.is_inherited:  # The buffered messages belong to the parent process.
             self.session.check_usable()
+        self.withdraw_offers()
         while True:
-            if self.session.stop.is_set:
+            if self.session.is_stopping:
                 self.close()
             if not self._buffer or (self.acks and self._unfinished >= self._prefetch):
                 if self._error is not None and not self._buffer:
@@ -232,12 +239,36 @@ class Subscription:
                 self._buffer.popleft()
                 self.session.mark_finished(delivery)
                 self.free_slot()
-            elif delivery.can_start and self.session.suspect is None:
+            elif delivery.needs_no_preparation:
                 self._buffer.popleft()
                 self.session.mark_started(delivery)
                 return delivery
             else:
                 await self._prepare_to_start(delivery)
+
+    def start_offers(self, first: Delivery) -> Offers:
+        """Offer the messages after one that `next` has returned, until it is called again."""
+        self.offers = Offers(first)
+        self._add_offers()
+        return self.offers
+
+    def _add_offers(self) -> None:
+        while (
+            self.offers is not None
+            and self._buffer
+            and len(self.offers.deliveries) < MAX_OFFERS
+            and self._unfinished < self._prefetch
+            and self._buffer[0].needs_no_preparation
+        ):
+            self.session.mark_started(self._buffer[0])
+            self.offers.deliveries.append(self._buffer.popleft())
+
+    def withdraw_offers(self) -> None:
+        """Stop offering messages, and return those that were not taken to the buffer."""
+        offers, self.offers = self.offers, None
+        for delivery in offers.withdraw() if offers is not None else ():
+            self.session.mark_unstarted(delivery)
+            self._buffer.appendleft(delivery)
 
     async def _wait_or_end(self, idle: IdleCheck) -> None:
         """Wait for `_arrived`, or close the subscription if it is idle and the queue is empty."""
@@ -272,6 +303,8 @@ class Subscription:
     @property
     def can_continue(self) -> bool:
         """Whether the next job can start after one more overlapped ack."""
+        if self.offers is not None and self.offers.deliveries:
+            return True
         return bool(self._buffer) and self._unfinished + 1 < self._prefetch
 
     async def _prepare_to_start(self, delivery: Delivery) -> None:
@@ -312,6 +345,12 @@ class Subscription:
         self._unsettled += 1
         self._unsent_credit -= 1
 
+    def ack_finished(self) -> None:
+        """Ack the messages in `finished`, in one frame."""
+        while self.finished:
+            delivery = self.finished.popleft()
+            delivery.ack_without_waiting(flushes=not self.finished)
+
     def track_ack(self, confirmation: Coroutine[Any, Any, None]) -> None:
         """Run the wait for an overlapped ack's response in the background."""
         task = self.session.loop.create_task(confirmation)
@@ -320,6 +359,7 @@ class Subscription:
 
     def _on_ack_done(self, task: asyncio.Task[None]) -> None:
         del self.acks[task], self.session.acks[task]
+        self._add_offers()
         self._arrived.set()
 
     def close(self) -> None:
@@ -331,6 +371,7 @@ class Subscription:
         self.session.remove_subscription(self)
         if self.session.is_usable:
             self._leave_link()
+        self.withdraw_offers()
         while self._buffer:
             self._buffer.popleft().settle_in_background("release")
 
