@@ -20,11 +20,13 @@ type BodyDecoder[T] = Callable[[Raw], T]
 
 UNTYPED: Any = Any
 """The default `type` of `consume`. With this annotation, type checkers infer `Message[Any]`."""
+_PLAIN_TYPES = (dict, str, list)
+"""The usual types of a body, for which the slower check for a record is skipped."""
 
 
 def encode_body(body: Any) -> Any:
     """Prepare a body for a request. Raise `TypeError` or `ValueError` if JSON would change it."""
-    if not _is_record(body):
+    if type(body) in _PLAIN_TYPES or not _is_record(body):
         try:
             return encode_value(body, "body")
         except TypeError:
