@@ -1,8 +1,11 @@
 """Invariants of the delivery state, which tests and simulations check after each step."""
 
+from copy import copy
+
 from message_queue.core.delivery.message import State
 from message_queue.core.delivery.partition_queues import PartitionQueues
 from message_queue.core.delivery.queue_state import QueueState
+from message_queue.core.delivery.shared_leases import SharedLeases, decode_leases
 from message_queue.core.ids import pack_lsn
 from message_queue.core.sequence_sets import CHUNK_BITS
 from queue_support.delivery_helpers import all_timers, backlog_lsns, cached_lsns
@@ -30,6 +33,13 @@ def check(queues: PartitionQueues) -> None:
     leased = {lsn for lsn, entry in table.entries.items() if entry.state is State.LEASED}
     assert delivered | leased <= set(table.delivered) <= set(table.entries), (
         "`delivered` is inconsistent with the entries"
+    )
+    cached, fresh = copy(table.shared_leases), SharedLeases()  # Encoding changes the object.
+    vars(cached).update({name: copy(value) for name, value in vars(cached).items()})
+    for entry in table.delivered.values():
+        fresh.update(entry)
+    assert set(decode_leases(cached.encode(()))) == set(decode_leases(fresh.encode(()))), (
+        "a change of an entry is missing from the shared leases"
     )
     in_batches: set[int] = set()
     for batch in table.in_flight:

@@ -8,7 +8,7 @@ from itertools import pairwise
 import pytest
 
 from message_queue import Refused
-from message_queue.core.delivery import in_flight
+from message_queue.core.delivery import shared_leases
 from message_queue.core.placement.ring import partition_of
 from queue_support.sim.client_world import run_program
 
@@ -105,7 +105,7 @@ def test_refused_postponement_does_not_raise_the_prefetch(tmp_path):
 
 
 def test_postponed_messages_do_not_displace_a_running_job_in_a_handover(tmp_path, monkeypatch):
-    monkeypatch.setattr(in_flight, "MAX_LEASES", 5)
+    monkeypatch.setattr(shared_leases, "MAX_LEASES", 5)
 
     async def work(world, client):
         await client.produce_many("jobs", range(8))

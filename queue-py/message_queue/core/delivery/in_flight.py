@@ -1,4 +1,4 @@
-"""Leased messages: in-flight batches, lease timers, and the leases shared with followers.
+"""Leased messages: in-flight batches and lease timers.
 
 A consumer that takes a hundred messages at a time usually acks them together too. Consecutive
 messages that are delivered together therefore form one `InFlightBatch`, with one object, one timer
@@ -11,18 +11,15 @@ implemented only once, for entries. Messages with a group, a delay or a TTL are 
 
 from array import array
 from bisect import bisect_right, insort
-from collections.abc import Collection, Iterable, Iterator, Sequence
+from collections.abc import Iterable, Iterator, Sequence
 from heapq import heapify, heappop, heappush
-from itertools import accumulate, islice
 from operator import attrgetter
-from typing import Annotated, Any, Final, final
+from typing import Final, final
 
 import msgspec
-from msgspec import Meta, Struct
-from msgspec.structs import replace
+from msgspec import Struct
 
 from message_queue.core.delivery.message import (
-    DELAYED,
     LEASED,
     SETTLING,
     MessageEntry,
@@ -31,15 +28,9 @@ from message_queue.core.delivery.message import (
     State,
     build_entry,
 )
-from message_queue.core.ids import LSN_MASK
 from message_queue.core.operations import Ticket
 from message_queue.core.sequence_sets import CHUNK_BITS
 
-MAX_LEASES = 20_000
-"""The maximum number of messages whose leases are shared with followers.
-
-Any others are redelivered early after a failover, which is cheaper than sharing them.
-"""
 IN_FLIGHT_BYTES: Final = 500
 """The measured memory overhead of a batch, in addition to its bodies."""
 _first = attrgetter("first")
@@ -212,119 +203,6 @@ class InFlightBatches:
     def __iter__(self) -> Iterator[InFlightBatch]:
         for block in self._blocks.values():
             yield from block
-
-
-# Leases shared with a successor
-
-
-class Lease(Struct, frozen=True, array_like=True):
-    """The latest delivery of a held message, or of consecutive messages delivered together.
-
-    The leader sends these to its followers so that a failover causes few redeliveries. They are
-    never stored and may be lost or late. A successor honors the leases and attempt counts that it
-    has received, and treats all other messages as never delivered. Times are in cluster time.
-    """
-
-    lsn: int
-    """The LSN of the first message."""
-    epoch: int
-    """The epoch of the delivery. Together with `attempt`, it forms the receipt."""
-    attempt: int
-    """The number of deliveries so far, including the `unseen` ones."""
-    due_ms: int
-    """When the lease expires, or 0 if it has already ended."""
-    leased_ms: int
-    """When the lease began."""
-    unseen: int = 0
-    """The number of deliveries in which no work began. It never exceeds `attempt`."""
-    count: Annotated[int, Meta(ge=1, le=1024)] = 1
-    """The number of consecutive messages that the lease covers."""
-    prefetched: bool = False
-    """Whether the consumer has not reported starting work (see `MessageEntry.prefetched`)."""
-    ticket: Ticket | None = None
-    """The label by which the delivery can be revoked, or None if it has none."""
-    high_bits: Annotated[int, Meta(ge=0, lt=1 << 32)] = 0
-    """In the encoded form, the bits of `lsn` that do not fit a MessagePack integer."""
-    delayed_until_ms: int = 0
-    """When the delay of a nack or a postponement ends, or 0 if the message is not delayed."""
-    postponements: int = 0
-    """As in `MessageEntry`."""
-
-
-_decoder = msgspec.msgpack.Decoder(list[Lease])
-
-
-def encode_leases(delivered: Collection[MessageEntry], batches: Iterable[InFlightBatch]) -> bytes:
-    """Encode the leases of entries and batches, for at most `MAX_LEASES` messages."""
-    leases: list[tuple[Any, ...]] = []
-    messages = 0
-    # Tuples have the same encoding as `Lease` and are faster to build on this frequent path.
-    for batch in batches:
-        messages += batch.count
-        if messages > MAX_LEASES:
-            break
-        due_ms = 0 if batch.settling else batch.due_ms
-        leases.append(
-            (
-                batch.first,
-                batch.epoch,
-                1,
-                due_ms,
-                batch.leased_ms,
-                0,
-                batch.count,
-                batch.prefetched,
-                batch.ticket,
-            )
-        )
-    if messages + len(delivered) > MAX_LEASES:
-        # A successor that lacks a lease gives a running job to a second consumer, which is worse
-        # than ending a delay early.
-        delivered = sorted(delivered, key=lambda entry: entry.state is not LEASED)
-    for entry in islice(delivered, max(0, MAX_LEASES - messages)):
-        due_ms = entry.due_ms if entry.state is LEASED else 0
-        leases.append(
-            (
-                entry.lsn,
-                entry.epoch,
-                entry.attempt,
-                due_ms,
-                entry.leased_ms,
-                entry.unseen,
-                1,
-                entry.prefetched,
-                entry.ticket,
-            )
-        )
-        if entry.state is DELAYED or entry.postponements:
-            leases[-1] += (0, entry.due_ms if entry.state is DELAYED else 0, entry.postponements)
-    try:
-        return msgspec.msgpack.encode(leases)
-    except OverflowError:
-        return msgspec.msgpack.encode([_split_lsn(Lease(*fields)) for fields in leases])
-
-
-def _split_lsn(lease: Lease) -> Lease:
-    return replace(lease, lsn=lease.lsn & LSN_MASK, high_bits=lease.lsn >> 64)
-
-
-def decode_leases(raw: bytes) -> list[Lease]:
-    """Decode the output of `encode_leases`, for at most `MAX_LEASES` messages.
-
-    Invalid input yields no leases, so the messages are merely redelivered early.
-    """
-    if not raw:
-        return []
-    try:
-        leases = _decoder.decode(raw)
-    except msgspec.MsgspecError:
-        return []
-    running_totals = accumulate([lease.count for lease in leases])
-    return [
-        replace(lease, lsn=lease.high_bits << 64 | lease.lsn) if lease.high_bits else lease
-        for lease, total in zip(leases, running_totals, strict=True)
-        if total <= MAX_LEASES
-    ]
 
 
 # Timers

@@ -8,7 +8,7 @@ message from the next consumer.
 from collections.abc import Callable, Iterable, Sequence
 
 from message_queue.core.delivery.dispatcher import Dispatcher
-from message_queue.core.delivery.in_flight import InFlightBatch, Lease, receipts_of
+from message_queue.core.delivery.in_flight import InFlightBatch, receipts_of
 from message_queue.core.delivery.message import (
     BEHIND,
     DELAYED,
@@ -27,6 +27,7 @@ from message_queue.core.delivery.message import (
 from message_queue.core.delivery.purges import Purges
 from message_queue.core.delivery.queue_state import QueueState
 from message_queue.core.delivery.queue_table import QueueTable
+from message_queue.core.delivery.shared_leases import Lease
 from message_queue.core.ids import unpack_lsn
 from message_queue.core.operations import Ticket
 from message_queue.core.sequence_sets import CHUNK_BITS
@@ -161,11 +162,12 @@ class Leases:
                 self._dispatcher.move_behind(queue, group.head)
 
     def revoke(self, queue_name: str, is_lost: Callable[[Ticket], bool], now_ms: int) -> int:
-        """Release the leases whose ticket `is_lost`, and return their number. O(deliveries)."""
+        """Release the leases whose ticket `is_lost`, and return their number. O(leases)."""
+        entries = [self._table.entries[lsn] for lsn in self._table.shared_leases.possibly_leased()]
         spans = receipts_of(
             [
                 item
-                for item in (*self._table.delivered.values(), *self._table.in_flight)
+                for item in (*entries, *self._table.in_flight)
                 if item.ticket is not None
                 and item.queue == queue_name
                 and item.state is LEASED
@@ -249,13 +251,14 @@ class Leases:
                     self._dispatcher.unlock_group(queue, queue.groups[entry.group], now_ms)
             elif entry.state is LEASED:
                 self._dispatcher.make_ready(queue, entry, now_ms)
+            elif entry.attempt:
+                self._table.share(entry)
         return DONE
 
     def _delay_retry(self, queue: QueueState, entry: MessageEntry, due_ms: int) -> None:
         """Delay a nacked entry, and share the delay with the followers like a lease."""
         self._table.transition_until(queue, entry, DELAYED, due_ms)
-        self._table.delivered[entry.lsn] = entry
-        self._table.deliveries_changed += 1
+        self._table.share(entry)
 
     def extend(
         self, lsn: int, receipt: Receipt, visibility_ms: int, now_ms: int, begun: bool = False
@@ -369,7 +372,8 @@ class Leases:
                 entry.leased_ms += by_ms
                 entry.due_ms += by_ms
                 self._table.timers.add(entry.due_ms, entry.lsn)
-        self._table.deliveries_changed += 1
+                self._table.share(entry)
+        self._table.shared_leases.has_changed = True
 
     # Restoring state in a new leader
 
@@ -421,7 +425,7 @@ class Leases:
         queue = self._table.by_name[entry.queue]
         entry.epoch, entry.attempt, entry.unseen = lease.epoch, lease.attempt, lease.unseen
         entry.postponements = lease.postponements
-        self._table.delivered[entry.lsn] = entry
+        self._table.share(entry)
         entry.prefetched, entry.ticket = lease.prefetched, lease.ticket
         # Record the lease even if it has expired, because its holder may still extend it.
         entry.leased_ms = entry.due_ms = min(lease.leased_ms, now_ms)
@@ -449,8 +453,7 @@ class Leases:
         entry.nack_reason = reason
         if entry.state is not SETTLING:
             entry.attempt = max(entry.attempt, attempts)
-            self._table.delivered[lsn] = entry  # A later leader needs the attempt count too.
-            self._table.deliveries_changed += 1
+            self._table.share(entry)  # A later leader needs the attempt count too.
             self._table.begin_removal(self._table.by_name[entry.queue], entry, EXHAUSTED)
         if entry.move is Move.PLANNED:
             entry.move = Move.STARTED

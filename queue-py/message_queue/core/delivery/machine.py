@@ -30,7 +30,7 @@ from message_queue.core.delivery.backlog import INDEX_ROW_BYTES, IndexChunk, Ind
 from message_queue.core.delivery.dedupe import DedupeWindow, count_new, dedupe_key
 from message_queue.core.delivery.drops import Drop, DropReason
 from message_queue.core.delivery.epoch_tags import TAG_PREFIX, EpochTags
-from message_queue.core.delivery.in_flight import Grant, decode_leases, encode_leases
+from message_queue.core.delivery.in_flight import Grant
 from message_queue.core.delivery.lifetimes import check_delays
 from message_queue.core.delivery.message import (
     DEDUPE_WINDOW_MS,
@@ -74,6 +74,7 @@ from message_queue.core.delivery.results import (
     QueueFull,
     Result,
 )
+from message_queue.core.delivery.shared_leases import decode_leases
 from message_queue.core.ids import GENERATED_ID_PREFIX, id_bytes, ids_of, message_id, pack_lsn
 from message_queue.core.operations import (
     MAX_BATCH,
@@ -172,8 +173,6 @@ class PartitionMachine:
         """
         self._committed_seq = 0
         """The sequence number up to which this epoch is committed, or 0. It only grows."""
-        self._leases_sent = 0
-        """The value of `queues.table.deliveries_changed` when the leases were last shared."""
 
     # Restoring state in a new leader
 
@@ -542,11 +541,11 @@ class PartitionMachine:
 
         With `repeat`, unchanged leases are returned too, if there are any.
         """
-        is_repeated = repeat and (self.queues.table.delivered or self.queues.table.in_flight.count)
-        if self.queues.table.deliveries_changed == self._leases_sent and not is_repeated:
-            return None
-        self._leases_sent = self.queues.table.deliveries_changed
-        return encode_leases(self.queues.table.delivered.values(), self.queues.table.in_flight)
+        table = self.queues.table
+        is_repeated = repeat and (table.delivered or table.in_flight.count)
+        if table.shared_leases.has_changed or is_repeated:
+            return table.shared_leases.encode(table.in_flight)
+        return None
 
     # Replication
 

@@ -162,7 +162,7 @@ class PartitionQueues:
                 queue = affected_queues[part.queue] = table.by_name[part.queue]
                 table.remove_batch(queue, part)
                 queue.counts[part.state] -= part.count
-                table.deliveries_changed += 1
+                table.shared_leases.has_changed = True
                 continue
             entry = table.entries.pop(part, None)
             if entry is None:
@@ -171,7 +171,7 @@ class PartitionQueues:
             queue.counts[entry.state] -= 1
             queue.bytes -= entry.body_bytes
             if table.delivered.pop(part, None) is not None:
-                table.deliveries_changed += 1
+                table.shared_leases.remove(part)
             if entry.body is not None:
                 table.resident_bytes -= entry.body_bytes
                 entry.body = None

@@ -41,6 +41,7 @@ from message_queue.core.delivery.message import (
     is_plain,
 )
 from message_queue.core.delivery.queue_state import QueueState, precedes
+from message_queue.core.delivery.shared_leases import SHARED_LEASE_BYTES, SharedLeases
 from message_queue.core.operations import Ticket
 
 ENTRY_BYTES = 640
@@ -97,8 +98,7 @@ class QueueTable:
 
         Their leases and those of the in-flight batches are shared with the followers.
         """
-        self.deliveries_changed = 0
-        """A counter that increases whenever `delivered` or the batches change."""
+        self.shared_leases = SharedLeases()
         self.resident_bytes = 0
         """The total size of the active messages' bodies that are in memory."""
         self.timers = Timers()
@@ -198,6 +198,7 @@ class QueueTable:
     def memory_bytes(self) -> int:
         """The approximate memory used by the queues, active messages and cached bodies. O(1)."""
         entry_overhead = ENTRY_BYTES * len(self.entries) + QUEUE_BYTES * len(self.by_name)
+        entry_overhead += SHARED_LEASE_BYTES * len(self.delivered)
         batch_overhead = IN_FLIGHT_BYTES * self.in_flight.count + SLOT_BYTES * self.in_flight.bodies
         return self.resident_bytes + self.waiting_batches.bytes + entry_overhead + batch_overhead
 
@@ -234,12 +235,14 @@ class QueueTable:
             raise AssertionError(f"invalid transition from {entry.state.name} to {state.name}")
         queue.counts[entry.state] -= 1
         queue.counts[state] += 1
-        if state is LEASED:
-            self.delivered[entry.lsn] = entry
-            self.deliveries_changed += 1
-        elif entry.state is LEASED:
-            self.deliveries_changed += 1
+        if state is LEASED or entry.lsn in self.delivered:
+            self.share(entry)
         entry.state = state
+
+    def share(self, entry: MessageEntry) -> None:
+        """Add an entry to `delivered`, or record that its lease or delay changes in this step."""
+        self.delivered[entry.lsn] = entry
+        self.shared_leases.update(entry)
 
     def transition_until(
         self, queue: QueueState, entry: MessageEntry, state: State, due_ms: int
@@ -262,7 +265,7 @@ class QueueTable:
         counts[batch.state] -= batch.count
         batch.settling = settling
         counts[batch.state] += batch.count
-        self.deliveries_changed += 1
+        self.shared_leases.has_changed = True
 
     def trim_timers(self) -> None:
         """Rebuild the timers if too many are stale. Every extended lease leaves one behind."""
@@ -440,7 +443,7 @@ class QueueTable:
         queue.backlog.bytes -= size
         queue.bytes += size
         queue.counts[LEASED] += messages
-        self.deliveries_changed += 1
+        self.shared_leases.has_changed = True
         return messages
 
     def split_spans(self, spans: Iterable[tuple[int, int]]) -> Iterator[InFlightBatch | int]:
@@ -475,7 +478,7 @@ class QueueTable:
             if stored is not None:
                 entry.enqueued_ms = stored.enqueued_ms
             self.add_entry(queue, entry, queue.activated)
-            self.delivered[entry.lsn] = entry
+            self.share(entry)
             self.timers.add(entry.due_ms, entry.lsn)
         return entries
 

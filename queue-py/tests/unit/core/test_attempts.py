@@ -5,7 +5,6 @@ delivery. A prefetching client reports the start of work with `Extend.begun`. A 
 if its last lease expired and one more failure would dead-letter it.
 """
 
-from message_queue.core.delivery.in_flight import decode_leases, encode_leases
 from message_queue.core.delivery.message import (
     MAX_LEASE_MS,
     MessageEntry,
@@ -14,6 +13,7 @@ from message_queue.core.delivery.message import (
     Verdict,
 )
 from message_queue.core.delivery.partition_queues import PartitionQueues
+from message_queue.core.delivery.shared_leases import decode_leases
 from queue_support.delivery_helpers import flatten_entries, receipt_of
 from queue_support.delivery_invariants import check
 
@@ -137,7 +137,7 @@ def test_successor_counts_attempts_like_previous_leader() -> None:
         if begun:
             harness.begin_work(entry)
         leases = decode_leases(
-            encode_leases(harness.queues.table.delivered.values(), harness.queues.table.in_flight)
+            harness.queues.table.shared_leases.encode(harness.queues.table.in_flight)
         )
         successor = Harness()
         successor.queues = PartitionQueues(EPOCH + 1)

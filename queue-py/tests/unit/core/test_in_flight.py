@@ -5,12 +5,11 @@ identified by their log sequence number (LSN). `drain()` returns the pending (gr
 """
 
 from array import array
+from unittest import mock
 
+from message_queue.core.delivery import shared_leases
 from message_queue.core.delivery.in_flight import (
-    MAX_LEASES,
     InFlightBatch,
-    decode_leases,
-    encode_leases,
     receipts_of,
 )
 from message_queue.core.delivery.message import (
@@ -23,6 +22,7 @@ from message_queue.core.delivery.message import (
 )
 from message_queue.core.delivery.partition_queues import PartitionQueues
 from message_queue.core.delivery.queue_table import QUEUE_BYTES
+from message_queue.core.delivery.shared_leases import MAX_LEASES, SharedLeases, decode_leases
 from queue_support.delivery_helpers import all_timers, flatten_entries
 from queue_support.delivery_invariants import check
 
@@ -207,7 +207,7 @@ def test_successor_honors_batch_lease_and_receipt() -> None:
     queues = make_queues()
     take(queues)
     queues.leases.settle_span(1, 4, None)  # This ack is uncommitted when the leader fails.
-    leases = decode_leases(encode_leases(queues.table.delivered.values(), queues.table.in_flight))
+    leases = decode_leases(queues.table.shared_leases.encode(queues.table.in_flight))
     assert [(lease.lsn, lease.count) for lease in leases] == [(1, 4), (5, 16)]
     successor = make_queues(EPOCH + 1)
     for lease in leases:
@@ -223,11 +223,26 @@ def test_successor_honors_batch_lease_and_receipt() -> None:
 def test_successor_honors_lease_of_partly_missing_batch() -> None:
     queues = make_queues()
     take(queues)
-    leases = decode_leases(encode_leases([], queues.table.in_flight))
+    leases = decode_leases(SharedLeases().encode(queues.table.in_flight))
     successor = make_queues(EPOCH + 1, first=8)
     successor.leases.restore(leases[0], 10)
     check(successor)
     assert take(successor, now=10, limit=30) == list(range(21, 28))
+
+
+def test_only_changed_leases_are_encoded_again() -> None:
+    queues = make_queues()
+    table, receipt = queues.table, Receipt(EPOCH, 1)
+    take(queues)
+    for lsn in range(1, COUNT):
+        queues.leases.nack(lsn, receipt, 60_000, 0, has_failed=False)
+    table.shared_leases.encode(table.in_flight)
+    queues.leases.extend(COUNT, receipt, 500, 0)
+    with mock.patch.object(shared_leases, "Lease", wraps=shared_leases.Lease) as build_lease:
+        encoded = table.shared_leases.encode(table.in_flight)
+    assert build_lease.call_count == 1
+    ends_ms = [(lease.due_ms, lease.delayed_until_ms) for lease in decode_leases(encoded)]
+    assert ends_ms == [(500, 0)] + [(0, 60_000)] * (COUNT - 1)
 
 
 def test_shared_leases_are_limited() -> None:
@@ -235,7 +250,7 @@ def test_shared_leases_are_limited() -> None:
     batches = [
         InFlightBatch(1024 * n + 1, 1000, "q", 0, 0, sizes, 0, EPOCH, 0, 9) for n in range(30)
     ]
-    leases = decode_leases(encode_leases([], batches))
+    leases = decode_leases(SharedLeases().encode(batches))
     assert sum(lease.count for lease in leases) == MAX_LEASES
     lease_of_1025_messages = b"\x91\x97\x01\x03\x01\x09\x00\x00\xcd\x04\x01"
     assert decode_leases(lease_of_1025_messages) == []

@@ -12,7 +12,6 @@ import pytest
 
 from message_queue.api.responses import render, render_optional
 from message_queue.core.delivery import proposals
-from message_queue.core.delivery.in_flight import encode_leases
 from message_queue.core.delivery.machine import (
     MAX_PRODUCE_BATCH_BYTES,
     SETTINGS_PREFIX,
@@ -20,6 +19,7 @@ from message_queue.core.delivery.machine import (
 )
 from message_queue.core.delivery.message import MessageEntry, Receipt, dead_letter_queue
 from message_queue.core.delivery.queue_table import SLICE_SIZE
+from message_queue.core.delivery.shared_leases import SharedLeases
 from message_queue.core.ids import message_id, pack_lsn, parse_id
 from message_queue.core.operations import (
     Configure,
@@ -537,7 +537,7 @@ def test_invalid_lease_data_is_ignored() -> None:
     harness = Harness()
     harness.produce("q", message("a"))
     harness.store()
-    for leases in (b"\xff\x00", encode_leases([], []), b"\x91\x91\x01"):
+    for leases in (b"\xff\x00", SharedLeases().encode([]), b"\x91\x91\x01"):
         assert len(harness.fail_over(leases).take("q")) == 1
 
 

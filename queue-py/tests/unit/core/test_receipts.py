@@ -3,7 +3,6 @@
 A receipt has the form "epoch.attempt", where the epoch is the term of the leader that issued it.
 """
 
-from message_queue.core.delivery.in_flight import decode_leases, encode_leases
 from message_queue.core.delivery.message import (
     MessageEntry,
     Receipt,
@@ -12,6 +11,7 @@ from message_queue.core.delivery.message import (
     parse_receipt,
 )
 from message_queue.core.delivery.partition_queues import PartitionQueues
+from message_queue.core.delivery.shared_leases import decode_leases
 from queue_support.delivery_helpers import receipt_of
 from queue_support.delivery_invariants import check
 
@@ -65,7 +65,7 @@ def test_successor_knows_released_deliveries() -> None:
     queues = make_queues()
     queues.leases.release(1, take(queues)[0], 0)
     receipt, _ = take(queues)
-    (lease,) = decode_leases(encode_leases(queues.table.delivered.values(), queues.table.in_flight))
+    (lease,) = decode_leases(queues.table.shared_leases.encode(queues.table.in_flight))
     successor = PartitionQueues(EPOCH + 1)
     successor.put(MessageEntry(lsn=1, queue="q", body=b"1", body_bytes=1, enqueued_ms=0), 0)
     successor.leases.restore(lease, 0)

@@ -4,9 +4,9 @@ import random
 
 import pytest
 
-from message_queue.core.delivery.in_flight import decode_leases, encode_leases
 from message_queue.core.delivery.message import MessageEntry, Settings, State
 from message_queue.core.delivery.partition_queues import PartitionQueues
+from message_queue.core.delivery.shared_leases import decode_leases
 from queue_support.delivery_helpers import flatten_entries, receipt_of
 from queue_support.delivery_invariants import check
 
@@ -64,7 +64,7 @@ def test_next_leader_keeps_the_group_locked() -> None:
     take(queues, 2)
     queues.leases.nack(1, receipt_of(queues, 1), 0, 0)
     successor = build_queues("aaa", epoch=2)
-    for lease in decode_leases(encode_leases(queues.table.delivered.values(), ())):
+    for lease in decode_leases(queues.table.shared_leases.encode(())):
         successor.leases.restore(lease, 0)
     assert take(successor, 3) == []
     successor.tick(LEASE_MS)
