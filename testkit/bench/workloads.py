@@ -10,6 +10,7 @@ from testkit.bench.drivers import (
     cache,
     django,
     etcd,
+    idle,
     lock,
     overload,
     queue,
@@ -222,6 +223,17 @@ def _define_overload_workloads() -> Iterator[Workload]:
     yield define("full-queue", title, FULL_QUEUE_PRODUCERS, overload.full_queue)
 
 
+def _define_idle_workloads() -> Iterator[Workload]:
+    for name, service in (
+        ("lock", "lock"),
+        ("queue", "queue"),
+        ("cache", "cache"),
+        ("store", "secure"),
+    ):
+        driver = partial(idle.wait, service=service)
+        yield Workload(f"idle-{name}", f"An idle second, {name}", 1, driver, driver, None, False)
+
+
 WORKLOADS: Final = (
     *_define_lock_workloads(),
     *_define_queue_workloads(),
@@ -229,13 +241,12 @@ WORKLOADS: Final = (
     *_define_cache_workloads(),
     *_define_store_workloads(),
     *_define_overload_workloads(),
+    *_define_idle_workloads(),
 )
 # The default workloads of a comparison. The `queue-spread` rows would repeat other rows' figures,
 # and the `worker` rows have their own tables.
 PUBLISHED: Final = tuple(
-    each
-    for each in WORKLOADS
-    if not (each.is_overload or each.name.startswith(("queue-spread", "worker")))
+    each for each in WORKLOADS if each.peer and not each.name.startswith(("queue-spread", "worker"))
 )
 # The default workloads of a sustained run. Each keeps the amount of live data constant.
 SUSTAINED_NAMES: Final = ("lock-32", "queue-cycle-16q-32", "cache-set-32", "store-set-32")
