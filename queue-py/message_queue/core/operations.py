@@ -251,6 +251,12 @@ class ListQueues(Struct, frozen=True, array_like=True, tag=11):
     """A partition that the node must lead. See `node/routing/listing.py`."""
     explain: bool = True
     """Whether the fields that explain each backlog are needed. Release 0.7.0 always sends them."""
+    after: str = ""
+    """Only the queues with a later name are needed. Release 0.8.0 always sends all queues."""
+    limit: int | None = None
+    """Only this many of those queues are needed, in the order of their names."""
+    names: frozenset[str] | None = None
+    """Only the queues with these names are needed."""
 
 
 class ChangeRing(Struct, frozen=True, array_like=True, tag=12):

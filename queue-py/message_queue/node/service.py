@@ -190,11 +190,17 @@ class NodeService:
 
         Without `explain`, the fields that explain each queue's backlog may be missing.
         """
-        stats_by_name, complete = await collect(
-            self._node, partial(ListQueues, explain=explain), "queue"
-        )
+        # One more queue shows whether there is a next page.
+        operation = partial(ListQueues, explain=explain, after=after, limit=limit and limit + 1)
+        stats_by_name, complete = await collect(self._node, operation, "queue")
         names = sorted([name for name in stats_by_name if name > after])
         page = [stats_by_name[name] for name in names[:limit]]
+        if after or limit:  # Dead-letter queues can be on other pages.
+            targets = frozenset(filter(None, (stats["settings"]["dead_letter"] for stats in page)))
+            operation = partial(ListQueues, explain=False, names=targets)
+            partitions = map(partition_of, targets)
+            targets_by_name, has_targets = await collect(self._node, operation, "queue", partitions)
+            stats_by_name, complete = targets_by_name, complete and has_targets
         placements = [self._describe_placement(partition) for partition in range(PARTITIONS)]
         async for chunk in iter_chunks(page):
             for stats in chunk:

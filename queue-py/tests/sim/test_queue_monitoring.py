@@ -95,7 +95,9 @@ def test_queue_listing_is_paged_and_yields_to_event_loop(
         listing = await world.request("GET", "/queues")
         assert [q["queue"] for q in listing.pop("queues")] == names
         assert listing == {"complete": True}
+        earlier_calls = calls_per_iteration.total()
         pages = [await world.request("GET", "/queues?most=1")]
+        assert calls_per_iteration.total() - earlier_calls <= 2 * 3, "two queues on each node"
         while "next" in pages[-1]:
             pages.append(
                 await world.request("GET", f"/queues?most=5&after={quote(pages[-1]['next'])}")

@@ -4,13 +4,15 @@ A list operation names one partition and is routed like any other operation. The
 that partition responds for all partitions that it serves, and names them. The request is repeated
 for the partitions that no response has covered, for example because they moved meanwhile.
 
-Every page of `/queues` requests all queues from every leader. It reports `"complete": false` if a
-partition has no reachable leader after `RETRY_FOR_S`. An unconfigured queue is listed only while it
-holds messages or until its leader changes, because mistyped names would otherwise stay forever.
+For a page of `/queues`, each node describes only its first queues after the cursor. The page
+reports `"complete": false` if a partition has no reachable leader after `RETRY_FOR_S`. An
+unconfigured queue is listed only while it holds messages or until its leader changes, because
+mistyped names would otherwise stay forever.
 """
 
 import asyncio
-from collections.abc import Callable, Iterable, Sequence
+from collections.abc import Callable, Iterable, Iterator, Sequence
+from itertools import chain
 from typing import TYPE_CHECKING, Any, Final
 
 import msgspec
@@ -44,16 +46,29 @@ _share_decoder: Final = msgspec.json.Decoder(_Share)
 async def list_share(leaders: Sequence[PartitionLeader], op: ListQueues | ListTopics) -> Response:
     """Return the response to a list operation, given the leaders that serve on this node."""
     # Each partition gets its own chunks, because the diagnosis of a busy queue takes milliseconds.
-    lists = [await encode_json_list(_describe(leader, op)) for leader in leaders]
+    if isinstance(op, ListQueues):
+        rows = _describe_queues(leaders, op)
+    else:
+        rows = (_describe_topics(leader, op) for leader in leaders)
+    lists = [await encode_json_list(partition_rows) for partition_rows in rows]
     items = b",".join(text[1:-1] for text in lists if text != b"[]")
     partitions = msgspec.json.encode([leader.partition for leader in leaders])
     return Response(200, b'{"partitions":%b,"items":[%b]}' % (partitions, items))
 
 
-def _describe(leader: PartitionLeader, op: ListQueues | ListTopics) -> Iterable[object]:
-    if isinstance(op, ListQueues):
+def _describe_queues(
+    leaders: Sequence[PartitionLeader], op: ListQueues
+) -> Iterator[Iterable[object]]:
+    """Yield the selected queues of each partition."""
+    names = [leader.machine.queues.table.queue_names() for leader in leaders]
+    later = [name for name in chain(*names) if name > op.after]
+    selected = set(sorted(later)[: op.limit]) if op.names is None else op.names
+    for leader, own_names in zip(leaders, names, strict=True):
         describe = leader.inspector.stats if op.explain else leader.inspector.counts
-        return map(describe, leader.machine.queues.table.queue_names())
+        yield map(describe, filter(selected.__contains__, own_names))
+
+
+def _describe_topics(leader: PartitionLeader, op: ListTopics) -> Iterable[object]:
     topics = leader.fanout.topics
     return (
         format_topic(topics.describe(topic, queues=op.queues))
@@ -63,12 +78,15 @@ def _describe(leader: PartitionLeader, op: ListQueues | ListTopics) -> Iterable[
 
 
 async def collect(
-    node: QueueNode, operation: Callable[[int], ListQueues | ListTopics], name_field: str
+    node: QueueNode,
+    operation: Callable[[int], ListQueues | ListTopics],
+    name_field: str,
+    partitions: Iterable[int] = range(PARTITIONS),
 ) -> tuple[dict[str, dict[str, Any]], bool]:
-    """Return the items of all partitions by name, and whether every partition is covered."""
+    """Return the items of at least these partitions by name, and whether all are covered."""
     loop = asyncio.get_running_loop()
     deadline_s = loop.time() + RETRY_FOR_S
-    missing = set(range(PARTITIONS))
+    missing = set(partitions)
     items: dict[str, dict[str, Any]] = {}
     while True:
         by_leader: dict[int | None, int] = {}
