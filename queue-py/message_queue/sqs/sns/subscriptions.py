@@ -47,7 +47,7 @@ class SubscriptionActions:
                 "Endpoint", "FIFO SQS Queues can not be subscribed to standard SNS topics"
             )
         subscription = apply_to_subscription(_DEFAULT_SUBSCRIPTION, params.Attributes)
-        existing = (await self._load(topic)).get(queue)
+        existing = (await self._load(topic, (queue,))).get(queue)
         if existing is None:
             if await self._cache.find(queue) is None:
                 raise invalid("Endpoint", f"The queue {queue[:256]} does not exist.")
@@ -101,9 +101,11 @@ class SubscriptionActions:
             warn_if_requested(f"subscription of {queue} to {topic}", changes)
         request.respond({})
 
-    async def _load(self, topic: str) -> dict[str, Subscription]:
-        """Return a topic's subscriptions by queue, or raise `SqsError`."""
-        items = (await execute(self._service, ShowTopic(topic)))["subscriptions"]
+    async def _load(
+        self, topic: str, queues: tuple[str, ...] | None = None
+    ) -> dict[str, Subscription]:
+        """Return a topic's subscriptions, or at least those of `queues`. Raise `SqsError`."""
+        items = (await execute(self._service, ShowTopic(topic, queues=queues)))["subscriptions"]
         return {item["queue"]: msgspec.convert(item, Subscription) for item in items}
 
     async def _find(self, request: SnsRequest, text: str) -> tuple[str, str, Subscription]:

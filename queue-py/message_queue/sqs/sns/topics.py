@@ -66,7 +66,7 @@ class TopicActions:
         changes = attributes.to_new_topic_changes(topic, params.Attributes)
         tags = _prepare_tags(topic, params.Tags)
         try:
-            stored = (await execute(self._service, ShowTopic(topic)))["attributes"]
+            stored = (await execute(self._service, ShowTopic(topic, queues=())))["attributes"]
         except SqsError as error:
             if error.shape != "NotFound":
                 raise
@@ -106,7 +106,7 @@ class TopicActions:
         """Handle `SetTopicAttributes`."""
         topic = request.topic_name(params.TopicArn)
         changes = attributes.to_topic_changes(topic, {params.AttributeName: params.AttributeValue})
-        stored = (await execute(self._service, ShowTopic(topic)))["attributes"]
+        stored = (await execute(self._service, ShowTopic(topic, queues=())))["attributes"]
         if request.may_store("admin", is_change=differs(stored, changes)):
             await self._configure(topic, changes)
         request.respond({})
