@@ -14,7 +14,9 @@ import pytest
 from cache_support.disk_faults import Dataset, readiness, view_number, writing
 from cache_support.simulated_disks import Host
 from cache_support.simulated_servers import Servers, simulate
+from mesi_cache.storage.database.file_store import SqliteStore
 from mesi_cache.storage.directory.disk_probe import DiskProbe
+from mesi_cache.storage.log.commit_log import CommitLog
 from mesi_cache.storage.log.write_log import WriteLog
 from testkit.damage import sample_matrix
 from testkit.sim.time_scale import SLOWEST
@@ -252,5 +254,25 @@ def test_probes_do_not_saturate_a_shared_disk(tmp_path: Path) -> None:
         ) as sync:
             await asyncio.sleep(40)
         assert len(hosts) <= sync.call_count <= 5 * len(hosts)
+
+    simulate(tmp_path, script)
+
+
+def test_write_through_syncs_the_log_only_for_a_checkpoint_or_a_save(tmp_path: Path) -> None:
+    """Any other sync would only make the next save wait for the disk."""
+
+    async def script(cluster: Servers) -> None:
+        (host,) = await cluster.start(1, "--write_policy=through")
+        host.sync_s = 0.15
+        with (
+            mock.patch.object(CommitLog, "sync", autospec=True, side_effect=CommitLog.sync) as sync,
+            mock.patch.object(
+                SqliteStore, "save", autospec=True, side_effect=SqliteStore.save
+            ) as save,
+        ):
+            async with cluster.client() as cache:
+                for number in range(10):
+                    await cache.set("key", number)
+        assert 10 <= save.call_count <= sync.call_count <= save.call_count + 1
 
     simulate(tmp_path, script)

@@ -118,7 +118,8 @@ class CommitLog:
                     continue
                 if self._commit_point is CommitPoint.WRITE:
                     self._commit_up_to(self.appended)
-            await self.sync()
+            if self._commit_point is not CommitPoint.SAVE:  # Each save begins with a sync.
+                await self.sync()
 
     async def sync(self) -> None:
         """Make all entries survive a power failure. The log must not be stalled."""
