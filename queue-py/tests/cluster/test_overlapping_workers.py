@@ -94,6 +94,7 @@ async def count_messages(cluster, queue, via=0):
 async def test_acks_are_stored_during_a_blocking_job_and_before_the_exit(cluster, client):
     queue = f"exit-{client}"
     async with QueueClient(cluster.urls) as q:
+        await q.create_queue(queue)  # A new owner could otherwise forget it once it is empty.
         await q.produce_many(queue, range(8))
     owner = await owner_of(cluster, queue)
 
