@@ -6,6 +6,7 @@ from message_queue.core.messages import (
     Membership,
 )
 from message_queue.core.replication import NEVER_MS, PartitionState, ReplicationConfig, Replicator
+from message_queue.core.replication.clock import COARSEST_TICK_MS
 from queue_support.replication_invariants import (
     CommitHistory,
     check_leaders,
@@ -59,8 +60,8 @@ class QueueHarness(Harness[SimNode]):
         self.states_before_corruption: dict[tuple[str, int], list[PartitionState]] = {}
         self.delivered: set[tuple[int, int, int]] = set()
         self.stopped = False
-        self.stopped_at = (0.0, 0)
-        """The simulated time and the cluster time when the clients stopped."""
+        self.stopped_at: tuple[float, dict[int, int]] = (0.0, {})
+        """The result of `read_clocks` when the clients stopped."""
 
     def build(self, host: Host) -> SimNode:
         return SimNode(host, self)
@@ -270,19 +271,28 @@ class QueueHarness(Harness[SimNode]):
         """Return whether a node is a member whose clock the others follow."""
         return True
 
-    def read_clocks(self) -> tuple[float, int]:
-        """Return the simulated time and the highest cluster time."""
-        nodes = [node for node in self.world.nodes.values() if node.core and self.is_member(node)]
-        cluster_times = [node.core.cluster_ms(node.host.now_ms()) for node in nodes if node.core]
-        return self.world.clock.now_ms, max(cluster_times, default=0)
+    def read_clocks(self) -> tuple[float, dict[int, int]]:
+        """Return the simulated time, and the cluster time of each running member by position."""
+        return self.world.clock.now_ms, {
+            node.position: node.core.cluster_ms(node.host.now_ms())
+            for node in self.world.nodes.values()
+            if node.core and self.is_member(node)
+        }
 
     def check_time(self) -> None:
-        """Check that cluster time ran at the right speed after the clients stopped."""
-        (started_ms, before_ms), (ended_ms, after_ms) = self.stopped_at, self.read_clocks()
-        if before_ms:
+        """Check that the highest cluster time ran at the right speed after the clients stopped.
+
+        Members do not adopt the last `COARSEST_TICK_MS` of a peer's lead. If the member that was
+        ahead has left the ring since, the others may therefore continue from their own time.
+        """
+        (started_ms, before), (ended_ms, after) = self.stopped_at, self.read_clocks()
+        if before_ms := max(before.values(), default=0):
+            remaining_ms = max((before[each] for each in before.keys() & after), default=before_ms)
+            lost_lead_ms = min(before_ms - remaining_ms, COARSEST_TICK_MS + 1)
             elapsed_ms = ended_ms - started_ms
-            error_ms = after_ms - before_ms - elapsed_ms
-            assert abs(error_ms) <= elapsed_ms * MAX_DRIFT + 2, (
+            error_ms = max(after.values(), default=0) - before_ms - elapsed_ms
+            allowance_ms = elapsed_ms * MAX_DRIFT + 2
+            assert -allowance_ms - lost_lead_ms <= error_ms <= allowance_ms, (
                 f"off by {error_ms} ms after {elapsed_ms} ms"
             )
 
