@@ -278,10 +278,10 @@ class LockNode:
     def start(self) -> None:
         """Start the store's writer, connect to the peers and begin to participate in Raft."""
         self._store.start(
-            self._on_persisted, self._on_store_failed, self._disk.set_full, self._current_image
+            self._on_persisted, self._on_store_failed, self._on_disk_full, self._current_image
         )
         self._apply_configuration(self._core.configuration)
-        self._check_health()
+        self._poll_health()
         self._flushes.wake()
         if self._config.classroom:
             trace = TimerTrace(
@@ -396,11 +396,19 @@ class LockNode:
         self._flush()
         return self._core.image()
 
+    def _on_disk_full(self, is_full: bool) -> None:
+        self._disk.set_full(is_full)
+        self._loop.call_soon(self._check_health)  # A leader rejects locks until it has handed over.
+
+    def _poll_health(self) -> None:
+        if not self.service.is_stopping:
+            self._loop.call_later(next_poll_s(HEALTH_CHECK_INTERVAL_S), self._poll_health)
+            self._check_health()
+
     def _check_health(self) -> None:
-        """Periodically react to the state of the disk, and follow the progress of a repair."""
+        """React to the state of the disk, and follow the progress of a repair."""
         if self.service.is_stopping:
             return
-        self._loop.call_later(next_poll_s(HEALTH_CHECK_INTERVAL_S), self._check_health)
         now_s = self._loop.time()
         if not self._core.is_bootstrapping:
             self.hello.initial_size = 0  # An empty node must accept this one whatever its --peers.
