@@ -264,7 +264,7 @@ def store_limits() -> Limits:
                 store("vault.terraform.MAX_STATE_BYTES"),
             ],
             "body": [store.default("max_body_bytes")],
-            "integer": [store("api.schemas.MAX_DIGITS")],
+            "integer": [store("vendor.nodekit.formats.json_codec.MAX_DIGITS")],
             "Versions": [store("core.keyspace.kv.DEFAULT_MAX_VERSIONS")],
             "TTL": [store("api.schemas.MAX_TTL_MS")],
             "transaction": [store("core.keyspace.plan.MAX_TXN_OPS")],

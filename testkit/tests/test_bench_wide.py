@@ -65,27 +65,27 @@ EXEMPTIONS = {
 EXEMPT = {name for names in EXEMPTIONS.values() for name in names.split(", ")}
 
 
-def list_words(call: FunctionType) -> set[object]:
+def list_references(call: FunctionType) -> set[object]:
     """Return the names and constants in a call, and in the helpers of its module that it uses."""
-    words: set[object] = set()
+    references: set[object] = set()
     pending = [call.__code__]
     while pending:
         code = pending.pop()
-        new_words = {*code.co_names, *code.co_consts} - words
-        words |= new_words
-        for word in new_words:
-            helper = call.__globals__.get(word)
-            if isinstance(word, CodeType):
-                pending.append(word)
+        new_references = {*code.co_names, *code.co_consts} - references
+        references |= new_references
+        for reference in new_references:
+            helper = call.__globals__.get(reference)
+            if isinstance(reference, CodeType):
+                pending.append(reference)
             elif isinstance(helper, FunctionType) and helper.__globals__ is call.__globals__:
                 pending.append(helper.__code__)
-    return words
+    return references
 
 
 def find_unmeasured(service, interface, operations) -> set[str]:
     """Return the operations that no measured call of an interface names."""
     calls = [row.calls[interface] for row in service.rows if interface in row.calls]
-    return set(operations) - {word for call in calls for word in list_words(call)}
+    return set(operations) - {reference for call in calls for reference in list_references(call)}
 
 
 def list_methods(service, interface) -> set[str]:

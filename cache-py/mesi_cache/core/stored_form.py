@@ -20,7 +20,6 @@ MAX_KEY_BYTES = 65_536  # The longest key that a client may use.
 MAX_STORED_KEY_BYTES = 256
 MAX_PREFIX_BYTES = 200  # A shortened key keeps at least this many of its first bytes.
 MAX_VALUE_BYTES = 16 << 20  # Larger values would hold up other peer messages.
-MAX_DIGITS = 308  # Longer integers overflow a double (RFC 8259, section 6).
 
 MARKER_START = b'{"$mesi_'  # The beginning of both binary values and placeholders.
 UNREADABLE = b'{"$mesi_unreadable":true}'
@@ -32,8 +31,6 @@ UNSAFE_KEY_REASON = (
 _BYTES_START, _BYTES_END = b'{"$mesi_bytes":"', b'"}'
 _BEGINNING_BYTES = 220
 _UNSAFE_SEGMENT = re.compile(r"(?:^|[/\\])\.{0,2}(?:[/\\;]|\Z)")
-_DIGITS_TO_ZERO = bytes.maketrans(b"123456789", b"000000000")
-_LONG_DIGIT_RUN = b"0" * (MAX_DIGITS + 1)
 
 
 def shorten_key(key: str) -> str:
@@ -72,11 +69,3 @@ def unwrap_bytes(text: bytes) -> bytes | None:
         return a2b_base64(text[len(_BYTES_START) : -len(_BYTES_END)], strict_mode=True)
     except ValueError:  # The object has further members, or its string is not base64.
         return None
-
-
-def has_long_digit_run(text: bytes) -> bool:
-    """Return whether `text` has more than `MAX_DIGITS` digits in a row.
-
-    This lets most values skip the much slower regular expressions that find huge integers.
-    """
-    return len(text) > MAX_DIGITS and _LONG_DIGIT_RUN in text.translate(_DIGITS_TO_ZERO)

@@ -14,6 +14,7 @@ from secure_store.api.pipeline.request import RequestContext
 from secure_store.core.access.policy import PolicyError, Rule, Verb, check_key, check_path
 from secure_store.core.keyspace.plan import MAX_TXN_OPS
 from secure_store.vendor.nodekit.formats import encoding, strict_json
+from secure_store.vendor.nodekit.formats.json_codec import has_long_digit_run
 from secure_store.vendor.nodekit.http import json_body
 from secure_store.vendor.nodekit.http.errors import ApiError
 from secure_store.vendor.nodekit.system.offload import run_offloaded
@@ -22,10 +23,6 @@ MAX_VALUE_BYTES = 1 << 20
 MAX_ROLES = 16
 MAX_TTL_MS = 10 * 365 * 86_400_000
 
-MAX_DIGITS = 308  # Longer integers overflow a double (RFC 8259, section 6).
-# Mapping every digit to 0 lets a substring search find overlong integers without parsing.
-_OVERLONG_DIGIT_RUN = b"0" * (MAX_DIGITS + 1)
-_DIGITS_TO_ZERO = bytes.maketrans(b"123456789", b"000000000")
 _ops_decoder = msgspec.json.Decoder(dict[str, tuple[msgspec.Raw, ...]])
 _cached_decoder: Callable[..., msgspec.json.Decoder[Any]] = cache(msgspec.json.Decoder)
 _MINUS_ZERO = re.compile(rb"-0(?![^\s,\]}])")  # Parsing -0 as an integer would lose the sign.
@@ -436,11 +433,7 @@ def _decode_with_raw_numbers(raw: bytes) -> Any:
     """Decode a JSON value with numbers as text. Reject numbers that overflow a double."""
     if raw[:1] == b'"':
         return _exact_number_decoder.decode(raw)
-    if (
-        len(raw) > MAX_DIGITS
-        and _OVERLONG_DIGIT_RUN in raw.translate(_DIGITS_TO_ZERO)
-        and _OVERLONG_DIGIT_RUN in json_body.strip_strings(raw).translate(_DIGITS_TO_ZERO)
-    ):
+    if has_long_digit_run(raw) and has_long_digit_run(json_body.strip_strings(raw)):
         raise ValueError("Number out of range")
     if b"-0" in raw and _MINUS_ZERO.search(raw):
         return json.loads(
