@@ -5,10 +5,9 @@ The node has no peers, so it cannot copy what a conversion has lost.
 
 import signal
 import sqlite3
-import subprocess
 import sys
 from collections.abc import AsyncIterator, Iterator
-from contextlib import ExitStack, asynccontextmanager, closing
+from contextlib import asynccontextmanager, closing
 from pathlib import Path
 
 import pytest
@@ -16,7 +15,7 @@ import pytest
 from scripts.tests.releases import install, main_file_of, run_python, send
 from scripts.tests.rollback_states import LAUNCHER_TEMPLATE, check_no_repairs
 from testkit.cluster import Cluster, NodeView
-from testkit.cluster.disks import fill_file_system, small_file_system
+from testkit.cluster.disks import fill_file_system, small_file_system_or_skip
 
 pytestmark = [pytest.mark.cluster, pytest.mark.full]
 
@@ -106,12 +105,8 @@ async def test_kill_during_the_conversion_loses_nothing(tmp_path: Path, is_commi
 
 @pytest.fixture
 def disk(tmp_path: Path) -> Iterator[Path]:
-    with ExitStack() as stack:
-        try:
-            stack.enter_context(small_file_system(tmp_path / "disk", 40 << 20))
-        except OSError, subprocess.CalledProcessError:
-            pytest.skip("needs Linux and permission to mount a tmpfs")
-        yield tmp_path / "disk"
+    with small_file_system_or_skip(tmp_path / "disk", 40 << 20) as directory:
+        yield directory
 
 
 @pytest.mark.parametrize("fills_during_copy", [False, True])

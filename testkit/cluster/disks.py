@@ -6,9 +6,11 @@ import shutil
 import subprocess
 import sys
 from collections.abc import Iterator
-from contextlib import contextmanager
+from contextlib import ExitStack, contextmanager
 from pathlib import Path
 from typing import Final
+
+lazy import pytest
 
 HANG_MS: Final = 3_600_000
 _SOURCE: Final = Path(__file__).with_name("sync_delay.c")
@@ -54,6 +56,17 @@ def small_file_system(directory: Path, size_bytes: int) -> Iterator[None]:
         yield
     finally:
         subprocess.run(["umount", "-l", str(directory)], check=True)
+
+
+@contextmanager
+def small_file_system_or_skip(directory: Path, size_bytes: int) -> Iterator[Path]:
+    """Provide a `small_file_system`, or skip the running test if it cannot be mounted."""
+    with ExitStack() as stack:
+        try:
+            stack.enter_context(small_file_system(directory, size_bytes))
+        except OSError, subprocess.CalledProcessError:
+            pytest.skip("needs Linux and permission to mount a tmpfs")
+        yield directory
 
 
 def fill_file_system(filler: Path) -> None:

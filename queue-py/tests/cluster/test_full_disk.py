@@ -5,15 +5,13 @@ It must reject new messages, accept acks, and recover when they have freed space
 """
 
 from collections.abc import Iterator
-from contextlib import ExitStack
 from pathlib import Path
-from subprocess import CalledProcessError
 
 import pytest
 
 from queue_support.nodes import queue_cluster
 from testkit.cluster import Reply, until
-from testkit.cluster.disks import small_file_system
+from testkit.cluster.disks import small_file_system_or_skip
 
 pytestmark = [pytest.mark.cluster, pytest.mark.full]
 
@@ -21,12 +19,8 @@ pytestmark = [pytest.mark.cluster, pytest.mark.full]
 @pytest.fixture
 def small_disk(tmp_path: Path) -> Iterator[Path]:
     """A data directory for node 0 on a file system of 16 MiB."""
-    with ExitStack() as stack:
-        try:
-            stack.enter_context(small_file_system(tmp_path / "data0", 16 << 20))
-        except OSError, CalledProcessError:
-            pytest.skip("needs Linux and permission to mount a tmpfs")
-        yield tmp_path / "data0"
+    with small_file_system_or_skip(tmp_path / "data0", 16 << 20) as directory:
+        yield directory
 
 
 async def test_full_disk_rejects_produces_accepts_acks_and_recovers(

@@ -8,14 +8,13 @@ import asyncio
 import subprocess
 import sys
 from collections.abc import Iterator
-from contextlib import ExitStack
 from pathlib import Path
 
 import pytest
 
 from store_support.cluster import ADMIN, MAIN, Pair, http_get, http_request, set_value
 from testkit.cluster import Cluster, HttpClient, NodeView, until
-from testkit.cluster.disks import fill_file_system, small_file_system
+from testkit.cluster.disks import fill_file_system, small_file_system_or_skip
 
 pytestmark = [pytest.mark.cluster, pytest.mark.full]
 
@@ -123,12 +122,8 @@ async def test_both_nodes_survive_full_disk(tmp_path: Path) -> None:
 @pytest.fixture
 def small_disk(tmp_path: Path) -> Iterator[Path]:
     """A file system of 32 MiB."""
-    with ExitStack() as stack:
-        try:
-            stack.enter_context(small_file_system(tmp_path / "data", 32 << 20))
-        except OSError, subprocess.CalledProcessError:
-            pytest.skip("needs Linux and permission to mount a tmpfs")
-        yield tmp_path / "data"
+    with small_file_system_or_skip(tmp_path / "data", 32 << 20) as directory:
+        yield directory
 
 
 @pytest.mark.parametrize("was_killed", [False, True])

@@ -1,8 +1,6 @@
 """A node can save whatever it has accepted, on a real small file system (guarantee 14)."""
 
-import subprocess
 from collections.abc import Iterator
-from contextlib import ExitStack
 from hashlib import sha256
 from pathlib import Path
 
@@ -11,19 +9,15 @@ import pytest
 from cache_support.embedded_nodes import nodes
 from mesi_cache import CacheUnavailable
 from testkit.cluster import until
-from testkit.cluster.disks import small_file_system
+from testkit.cluster.disks import small_file_system_or_skip
 
 pytestmark = pytest.mark.full
 
 
 @pytest.fixture
 def disk(tmp_path: Path) -> Iterator[Path]:
-    with ExitStack() as stack:
-        try:
-            stack.enter_context(small_file_system(tmp_path / "disk", 16 << 20))
-        except OSError, subprocess.CalledProcessError:
-            pytest.skip("needs Linux and permission to mount a tmpfs")
-        yield tmp_path / "disk"
+    with small_file_system_or_skip(tmp_path / "disk", 16 << 20) as directory:
+        yield directory
 
 
 @pytest.mark.parametrize("value_bytes", [300, 2_100])
