@@ -44,19 +44,21 @@ def test_store_test_commands(checkout):
     assert " passed" in checkout.shell(fuzz.replace("FUZZ_EXAMPLES=200", "FUZZ_EXAMPLES=2"))
 
 
-def test_cache_benchmark(checkout):
-    clearing, _, _, _ = shell_lines("docs/speed.md", "Other features")
+def test_cache_benchmarks(checkout):
+    clearing, restart, *_ = shell_lines("docs/speed.md", "Other features")
     assert "1,000 keys" in checkout.shell(f"{clearing} --keys 1000")
+    sizes = "--cache_values 1000 --store_values 1000"
+    assert checkout.shell(f"{restart} {sizes}").count("100 missed writes") == 4
 
 
 def test_store_benchmark(checkout):
-    _, _, _, failover = shell_lines("docs/speed.md", "Other features")
+    *_, failover = shell_lines("docs/speed.md", "Other features")
     assert "slowest other set" in checkout.shell(f"{failover} --rounds 1")
 
 
 def test_queue_benchmarks(checkout):
     (depth,) = shell_lines("docs/speed.md", "A deep queue")
-    _, rebalancing, frames, _ = shell_lines("docs/speed.md", "Other features")
+    _, _, rebalancing, frames, _ = shell_lines("docs/speed.md", "Other features")
     assert "kill -9" in checkout.shell(f"{depth} --messages 20000")
     assert "join" in checkout.shell(f"{rebalancing} --messages 1000")
     assert "aiohttp" in checkout.shell(f"{frames} --rounds 1 --messages 1000")
