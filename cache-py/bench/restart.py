@@ -3,10 +3,9 @@
 The cache has three nodes, and the store has two, of which the replica restarts. The time runs from
 the start of the process until the node is ready and all backups are in sync, or until the replica's
 link is live. In the rows with missed writes, a client overwrites a tenth of the values meanwhile.
-The script takes about five minutes.
+The script takes about two minutes.
 
-On two AMD EPYC cores, the cache takes about 8 s, and 11 to 15 s with missed writes. The other nodes
-have then taken over the node's keys, and have more rows to search. The store takes 3 to 6 s.
+On two AMD EPYC cores, the cache takes 6 to 7 s, and the store takes 2 to 3 s.
 A cache node copies all of its keys again, whereas a replica receives only the missed writes.
 """
 
