@@ -2,7 +2,7 @@
 
 from prometheus_client.parser import text_string_to_metric_families
 
-from lock_manager.core.locks.commands import Acquire, LockRequest
+from lock_manager.core.locks.commands import Acquire, ForceRelease, LockRequest
 from lock_manager.metrics import Metrics
 from lock_manager.node.stalls import StallDetector
 from lock_support.machine_driver import MachineDriver
@@ -15,7 +15,9 @@ def test_long_queue_does_not_hide_the_stall_of_another_lock():
         locks.apply(*(Acquire(f"{name}{n}", requests, 60_000, 0, "") for n in range(client_count)))
     for now_ms in (0, 20_000):
         detector.sample(locks.machine, now_ms)
-    assert detector.longest() == {"crowded": 20, "quiet": 20}
+    assert detector.longest(locks.machine) == {"crowded": 20, "quiet": 20}
+    locks.apply(ForceRelease("quiet", "hung"))
+    assert detector.longest(locks.machine) == {"crowded": 20}, "the new holder must not be blamed"
 
 
 def test_lock_name_is_escaped_for_prometheus():

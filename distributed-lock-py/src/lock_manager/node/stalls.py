@@ -41,9 +41,7 @@ class StallDetector:
         self._stalls = {
             name: stall
             for name, stall in self._stalls.items()
-            if name in locks
-            and _blocking_token(locks[name]) == stall.token
-            and now_ms - stall.last_ms <= MAX_GAP_MS
+            if _is_held_as_before(machine, name, stall) and now_ms - stall.last_ms <= MAX_GAP_MS
         }
         contended_names = {
             request.lock_name: None
@@ -60,14 +58,23 @@ class StallDetector:
                 first_ms = self._stalls[name].first_ms if name in self._stalls else now_ms
                 self._stalls[name] = _Stall(token, first_ms, now_ms)
 
-    def longest(self) -> dict[str, int]:
+    def longest(self, machine: LockMachine) -> dict[str, int]:
         """Return the durations of the longest stalls in seconds, by lock name."""
-        durations = ((stall.last_ms - stall.first_ms, name) for name, stall in self._stalls.items())
+        durations = (
+            (stall.last_ms - stall.first_ms, name)
+            for name, stall in self._stalls.items()
+            if _is_held_as_before(machine, name, stall)  # It may have ended since the last sample.
+        )
         return {
             name: duration_ms // 1000
             for duration_ms, name in nlargest(MAX_REPORTED_LOCKS, durations)
             if duration_ms >= MIN_REPORTED_MS
         }
+
+
+def _is_held_as_before(machine: LockMachine, name: str, stall: _Stall) -> bool:
+    lock = machine.table.locks.get(name)
+    return lock is not None and _blocking_token(lock) == stall.token
 
 
 def _is_standby(machine: LockMachine, waiter: Waiter) -> bool:

@@ -99,7 +99,7 @@ class NodeMonitor:
             directory=self._lifecycle.status(),
             repair=self._repair.describe(),
             disk_warnings=self._disk.warnings(),
-            stalled_seconds=self._stalls.longest(),
+            stalled_seconds=self._stalls.longest(self._state.machine),
         )
 
     def peer_urls(self) -> dict[str, str]:
@@ -126,7 +126,9 @@ class NodeMonitor:
             disk_slow=int(self._disk.is_slow),
             disk_full=int(self._disk.is_full),
             repairing=int(self._repair.phase is RepairPhase.ACTIVE or self._store.is_rewriting),
-            stalled_seconds=self._stalls.longest() if self._core.is_leader else {},
+            stalled_seconds=self._stalls.longest(self._state.machine)
+            if self._core.is_leader
+            else {},
             latency_ms={"commit": self._metrics.commit_ms.percentiles()},
         )
         return asdict(metrics)
