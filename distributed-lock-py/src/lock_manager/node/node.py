@@ -226,8 +226,8 @@ class LockNode:
             repair=self._repair,
             on_unusable=partial(self.halt, code=None),
         )
-        self._last_index_at_start = self._core.state.log.last_index
-        self._reporter = Reporter(config, metrics, events, self._directory)
+        self._log_end_at_start = (self._core.state.log.last_term, self._core.state.log.last_index)
+        self._reporter = Reporter(config, metrics, events, self._directory, self._state.cluster_ms)
         self.admin = AdminOperations(
             self._core,
             self._directory,
@@ -624,7 +624,7 @@ class LockNode:
         if self._state.machine.table.changed_locks:
             self.service.watches.publish(self._state.machine)
         self._reporter.on_applied(
-            batch, outcomes, is_replay=entry.index <= self._last_index_at_start
+            batch, outcomes, is_replay=(entry.term, entry.index) <= self._log_end_at_start
         )
 
     async def _highest_known_token(self) -> int:

@@ -1,6 +1,8 @@
 """Reporting of Raft and lock events to the log, the metrics and `/events`."""
 
 import logging
+from collections.abc import Callable
+from time import time
 
 from lock_manager.config import Config
 from lock_manager.core.locks.commands import Acquire, Batch, Command, ForceRelease
@@ -49,8 +51,14 @@ class Reporter:
     """An observer that turns the node's activity into log lines, metrics and events."""
 
     def __init__(
-        self, config: Config, metrics: Metrics, events: EventHub, directory: MemberDirectory
+        self,
+        config: Config,
+        metrics: Metrics,
+        events: EventHub,
+        directory: MemberDirectory,
+        cluster_ms: Callable[[], int],
     ) -> None:
+        self._cluster_ms = cluster_ms
         self._config = config
         self._metrics = metrics
         self._events = events
@@ -103,9 +111,9 @@ class Reporter:
     def on_applied(self, batch: Batch, outcomes: Outcomes, *, is_replay: bool) -> None:
         """Report an applied batch.
 
-        All nodes report the same events, except that a node skips the entries it received in a
-        snapshot. `is_replay` marks a batch from before the node's start, whose grants would look
-        like new ones in the log.
+        `is_replay` marks a batch from before the node's start. It changes only the metrics, because
+        its lines and events would look like new ones, and their real time is unknown. A node also
+        reports nothing for the entries that it receives in a snapshot.
         """
         metrics = self._metrics
         metrics.batches += 1
@@ -115,29 +123,33 @@ class Reporter:
                 metrics.grants_reaped += 1
             else:
                 metrics.leases_expired += 1
-            self._events.publish(
+        for reply in outcomes.replies:
+            self._update_counters(reply)
+        for resolution in outcomes.resolutions:
+            self._update_counters(resolution.reply)
+        if is_replay:
+            return
+        for expired in outcomes.expired:
+            self._publish_retained(
                 "expired",
+                batch,
                 lock_name=expired.lock_name,
                 client_id=expired.client_id,
                 fencing_token=expired.fencing_token,
                 reason="unclaimed" if expired.reaped else "lease",
             )
-        for reply in outcomes.replies:
-            self._update_counters(reply)
-        for resolution in outcomes.resolutions:
-            self._update_counters(resolution.reply)
         line_count = len(outcomes.replies) + len(outcomes.resolutions) + len(outcomes.expired)
-        if line_count and not is_replay and self.explainer.results.admit(line_count):
+        if line_count and self.explainer.results.admit(line_count):
             self._explain(batch, outcomes)
         if self._events.has_subscribers or self._has_retained_event:
             self._has_retained_event = False
             wants_frequent = self._events.wants(*FREQUENT_EVENTS)
             for command, reply in zip(batch.commands, outcomes.replies, strict=True):
                 if wants_frequent or isinstance(reply, Deadlock | ReleasedMany):
-                    self._publish(command, reply)
+                    self._publish(batch, command, reply)
             if wants_frequent:
                 for resolution in outcomes.resolutions:
-                    self._publish(None, resolution.reply)
+                    self._publish(batch, None, resolution.reply)
 
     def _explain(self, batch: Batch, outcomes: Outcomes) -> None:
         """Log an explanation of each expiry and each reply in the batch."""
@@ -173,7 +185,12 @@ class Reporter:
             self._metrics.deadlocks += 1
             self._has_retained_event = True
 
-    def _publish(self, command: Command | None, reply: Reply | Queued) -> None:
+    def _publish_retained(self, kind: str, batch: Batch, **fields: object) -> None:
+        """Publish an event with the Unix time of its batch, which a lagging node applies late."""
+        age_ms = max(0, self._cluster_ms() - batch.at_ms)
+        self._events.publish(kind, **fields, at_ms=int(time() * 1000) - age_ms)
+
+    def _publish(self, batch: Batch, command: Command | None, reply: Reply | Queued) -> None:
         """Publish the events for one reply. `command` is `None` if the request had been waiting."""
         publish = self._events.publish
         match reply:
@@ -185,12 +202,13 @@ class Reporter:
                 publish("released", lock_name=lock_name, client_id=client_id)
             case WithdrawDone(releases=releases):
                 for release in releases:
-                    self._publish(command, release)
+                    self._publish(batch, command, release)
             case ReleasedMany(count):
                 publish("released_many", count=count)
                 if isinstance(command, ForceRelease):
-                    publish(
+                    self._publish_retained(
                         "forced",
+                        batch,
                         lock_name=command.lock_name,
                         client_id=command.client_id or None,
                         reason=command.reason,
@@ -209,6 +227,7 @@ class Reporter:
                 publish("timeout", lock_name=lock_name)
             case Deadlock(cycle):
                 requests = command.lock_requests if isinstance(command, Acquire) else ()
-                publish("deadlock", cycle=cycle, locks=[request.lock_name for request in requests])
+                names = [request.lock_name for request in requests]
+                self._publish_retained("deadlock", batch, cycle=cycle, locks=names)
             case _:
                 pass
