@@ -2,8 +2,8 @@
 
 * `state`: the body of `GET /status`, once per second. For the charts, it also has some `counters`
   of `GET /metrics`, which any token may read, and the monotonic time `clock_ms`.
-* `keys`: the changed keys that the subscriber may list. `there` maps each name to whether the key
-  now exists. Values are never sent.
+* `keys`: the changed or expired keys that the subscriber may list. `there` maps each name to
+  whether the key now exists. Values are never sent.
 * `rights`: a notice that a policy has changed, so the dashboard must reload its permissions.
 * `lines`: the most recent audit entries and then new ones, if the subscriber may read them.
 
@@ -28,6 +28,7 @@ from secure_store.vendor.nodekit.system.tasks import start_restarting
 PUSH_INTERVAL_S = 0.5
 PUSHES_PER_STATE = 2
 MAX_KEYS = 100  # If more keys have changed, the dashboard reloads its list.
+MAX_EXPIRED_KEYS = 500
 MAX_LINES = 100
 MAX_EARLIER_LINES = 5_000  # With a scrape every 15 s, this reaches back 20 hours.
 # Unlike `requests`, these do not count health checks, which every dashboard sends once per second.
@@ -56,6 +57,7 @@ class DashboardFeed:
         self._events = service.events
         self._peer_proxy = peer_proxy
         self._changed_keys: dict[str, None] = {}  # Used as an ordered set.
+        self._expired: set[tuple[str, int]] = set()  # The expired versions at the last push.
         self._push_task: asyncio.Task[None] | None = None
 
     def on_subscribe(self, subscriber: Subscriber) -> None:
@@ -84,13 +86,16 @@ class DashboardFeed:
             return
         for change in changes:
             match change:
-                case PutValue() | MarkDeleted() | Destroy() if len(self._changed_keys) <= MAX_KEYS:
-                    if not change.key.startswith(INTERNAL_PREFIX):
-                        self._changed_keys[change.key] = None
+                case PutValue() | MarkDeleted() | Destroy():
+                    self._note_change(change.key)
                 case PutPolicy():
                     self.on_rights_changed()
                 case _:
                     pass
+
+    def _note_change(self, key: str) -> None:
+        if len(self._changed_keys) <= MAX_KEYS and not key.startswith(INTERNAL_PREFIX):
+            self._changed_keys[key] = None
 
     def on_rights_changed(self) -> None:
         """Make the open dashboards reload their permissions."""
@@ -117,6 +122,11 @@ class DashboardFeed:
             await self._push_audit_lines()
 
     def _push_keys(self) -> None:
+        # A value is unreadable once it expires, but the write that removes it can come much later.
+        expired = set(self._service.reader.expired_versions(MAX_EXPIRED_KEYS))
+        for key, _ in expired - self._expired:
+            self._note_change(key)
+        self._expired = expired
         keys, self._changed_keys = list(self._changed_keys), {}
         if not keys:
             return

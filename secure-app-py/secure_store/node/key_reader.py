@@ -100,6 +100,10 @@ class KeyReader:
         """Return the key in an encrypted cursor, or None if `after` is not one."""
         return decrypt_cursor(self._view.token_key or b"", after)
 
+    def expired_versions(self, limit: int) -> list[tuple[str, int]]:
+        """Return (key, version) of the values of up to `limit` keys that await their removal."""
+        return self._view.due(self._clock.now_ms(), limit)
+
     def history(self, key: str) -> tuple[VersionInfo, ...] | None:
         """Return the retained versions of a key, or None if it was never written."""
         state = self._view.state(key)

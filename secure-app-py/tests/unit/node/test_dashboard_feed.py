@@ -36,6 +36,9 @@ class StubNode:
     def history(self, key: str) -> tuple[VersionInfo, ...] | None:
         return (WRITTEN,)
 
+    def expired_versions(self, limit: int) -> list[tuple[str, int]]:
+        return []
+
     async def entries(self, after_seq: int, limit: int) -> list[bytes]:
         last = min(self.seq, after_seq + limit)
         return [b'{"seq":%d}' % seq for seq in range(after_seq + 1, last + 1)]
