@@ -5,7 +5,7 @@ The witness and a node that has not opened its database also share their small H
 
 import socket
 import ssl
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 
 from aiohttp import web
 
@@ -54,10 +54,12 @@ async def serve_links_only(
     accept: StreamHandler,
     readyz: Handler,
     fallback_error: Callable[[], ApiError],
+    public_routes: Sequence[Route] = (),
 ) -> None:
     """Start to serve the health checks, and links from pinned certificates at `path`.
 
-    There is no `/metrics`, because that route needs a token and an audit entry.
+    `public_routes` are served too. There is no `/metrics`, because that route needs a token and
+    an audit entry.
     """
 
     async def accept_pinned(request: web.BaseRequest) -> web.StreamResponse:
@@ -70,6 +72,7 @@ async def serve_links_only(
         Route("GET", "/healthz", healthz, "", None),
         Route("GET", "/readyz", readyz, "", None),
         Route("GET", path, accept_pinned, "", None, streams=True),
+        *public_routes,
     )
     server.serve(Api(server.name, routes, Metrics(), fallback_error=fallback_error))
     # The dialing node reports a failed handshake itself, together with the flag to correct.

@@ -27,9 +27,11 @@ from secure_store.transport.tls import Tls
 from secure_store.transport.witness_link import WITNESS_PATH, WITNESS_SERVICE
 from secure_store.vendor.nodekit.config.errors import DirectoryError
 from secure_store.vendor.nodekit.http.errors import ApiError
+from secure_store.vendor.nodekit.http.health import dashboard_routes
 from secure_store.vendor.nodekit.http.origins import Origins
 from secure_store.vendor.nodekit.http.request import Request
 from secure_store.vendor.nodekit.http.server import HttpServer
+from secure_store.vendor.nodekit.http.static import StaticFiles
 from secure_store.vendor.nodekit.lifecycle.disk.errors import is_busy
 from secure_store.vendor.nodekit.lifecycle.facts import Condition, Inspection, State
 from secure_store.vendor.nodekit.lifecycle.gate import wait_until_usable, waiting_error
@@ -181,6 +183,7 @@ class Startup:
             accept=self._inquiries.accept,
             readyz=readyz,
             fallback_error=self._build_error,
+            public_routes=dashboard_routes(StaticFiles("secure_store.dashboard")),
         )
         stack.push_async_callback(server.stop, DRAIN_TIMEOUT_S)
         log_listening(self._config)
