@@ -4,26 +4,29 @@ import { drawBackups } from "./backups.js";
 import { Copies } from "./copies.js";
 import { assessHealth, findProblems, unavailableHomes } from "./health.js";
 import { NodeMetrics } from "./metrics.js";
-import { Frame, Live, draw, html, redraw } from "./kit.js";
+import { html, runDashboard } from "./kit.js";
 
-const live = new Live({
-  kinds: ["lines", "nodes"],
-  begin: () => copies.load(),
-  event(kind, data) {
-    if (kind === "lines") copies.applyChanges(data);
-    else {
-      metrics.update(data);
-      copies.updateMembers(data);
-    }
-    redraw();
-  },
-  changed: redraw,
-});
-const copies = new Copies(live);
-const metrics = new NodeMetrics();
+function createPage(session) {
+  const copies = new Copies(session);
+  const metrics = new NodeMetrics();
+  return {
+    begin: () => copies.load(),
+    event(kind, data) {
+      if (kind === "lines") copies.applyChanges(data);
+      else {
+        metrics.update(data);
+        copies.updateMembers(data);
+      }
+    },
+    render: () => ({
+      node: metrics.me,
+      health: assessHealth(metrics.backups, metrics.nodes),
+      problems: findProblems(metrics.figures),
+      content: html`
+        ${metrics.draw()}
+        ${copies.draw(metrics.nodes, unavailableHomes(metrics.backups, metrics.nodes), drawBackups(metrics.backups, metrics.nodes))}`,
+    }),
+  };
+}
 
-draw(() => html`
-  <${Frame} name="Coherent cache" node=${metrics.me} live=${live} health=${assessHealth(metrics.backups, metrics.nodes)} problems=${findProblems(metrics.figures)}>
-    ${metrics.draw()}
-    ${copies.draw(metrics.nodes, unavailableHomes(metrics.backups, metrics.nodes), drawBackups(metrics.backups, metrics.nodes))}
-  <//>`);
+runDashboard({ name: "Coherent cache", kinds: ["lines", "nodes"], createPage });

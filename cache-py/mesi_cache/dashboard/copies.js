@@ -1,7 +1,8 @@
 // A live table of keys by nodes. Each cell shows the MESI state of one node's copy of a key.
 // Selecting a key expands its directory entry.
 
-import { MAX_ROWS, confirmDialog, formatNumber, formatTime, html, parseUserValue, redraw, runAction } from "./kit.js";
+import { editValue, readValue } from "./editor.js";
+import { MAX_ROWS, formatJson, formatNumber, formatTime, html, ignoreLostConnection, redraw } from "./kit.js";
 
 const STATE_DESCRIPTIONS = {
   M: "Modified: the only copy, written by this node",
@@ -17,7 +18,7 @@ const RELOAD_MS = 3000;
 const MAX_INVALIDATIONS = 12;
 
 export class Copies {
-  #live;
+  #session;
   #rows = new Map(); // key -> {key, home, copies, changeCounts, arrows}
   #total = 0; // The homes' count of the matching keys at the last load. It can include copies that were just dropped.
   #answeredIds = []; // The nodes whose copies the last load included.
@@ -32,15 +33,15 @@ export class Copies {
   #searchTimer = 0;
   #lastRequestId = 0;
 
-  constructor(live) {
-    this.#live = live;
+  constructor(session) {
+    this.#session = session;
   }
 
   /** Fetch the first 100 keys that match the search text. */
   async load() {
     const requestId = ++this.#lastRequestId;
     const startedMs = performance.now();
-    const response = await this.#live.request(`copies?search=${encodeURIComponent(this.#searchText)}`);
+    const response = await this.#session.request(`copies?search=${encodeURIComponent(this.#searchText)}`);
     if (requestId !== this.#lastRequestId) return; // A newer search has superseded this one.
     this.#rows = new Map(response.keys.map((row) => [row.key, { ...row, changeCounts: {}, arrows: [] }]));
     this.#loadDurationMs = performance.now() - startedMs;
@@ -77,7 +78,7 @@ export class Copies {
   #scheduleReload() {
     this.#reloadTimer ||= setTimeout(async () => {
       this.#reloadTimer = 0;
-      if (this.#live.state === "live") await this.load().catch(() => {}); // The event stream reports connection errors.
+      if (this.#session.state === "live") await ignoreLostConnection(this.load());
     }, Math.max(RELOAD_MS, 10 * this.#loadDurationMs)); // Every node scans all of its lines, however few keys match.
   }
 
@@ -121,7 +122,7 @@ export class Copies {
     const opened = this.#opened;
     if (!opened) return;
     try {
-      opened.entry = await this.#live.request(`directory?key=${encodeURIComponent(opened.key)}`);
+      opened.entry = await this.#session.request(`directory?key=${encodeURIComponent(opened.key)}`);
       opened.error = "";
     } catch (error) {
       opened.error = error.message;
@@ -129,38 +130,26 @@ export class Copies {
     redraw();
   }
 
-  #read(key) {
-    return runAction(async () => {
-      delete this.#opened.read;
-      const response = await this.#live.request(`read?key=${encodeURIComponent(key)}`, { verbatim: "value" });
-      if (this.#opened?.key === key) this.#opened.read = { ...response, at: Date.now() };
-      return response;
-    }, ({ hit }) => (hit ? "Cache hit on this node" : "Cache miss: the value is now cached on this node"));
+  async #read(opened) {
+    delete opened.read;
+    opened.read = { ...(await readValue(this.#session, opened.key)), at: Date.now() };
+    return opened.read.hit ? "Cache hit on this node" : "Cache miss: the value is now cached on this node";
   }
 
-  /** Let the user write a key. If its value is on display, `version` is the only one that the write may replace. */
-  async #write(key = "", version) {
-    const form = await confirmDialog({
-      title: key ? `Write ${key}` : "Write a key",
-      text: `This replaces ${version ? `version ${version}` : "any current value"} with a value that does not expire. All other copies are invalidated before the write completes.`,
-      action: "Write",
-      fields: [
-        ...(key ? [] : [{ name: "key", label: "Key", required: true }]),
-        { name: "value", label: "Value", lines: true, required: true, hint: "JSON. Anything else is stored as a string." },
-      ],
+  /** Let the user write the key whose details are `opened`, or a new key. */
+  #write(opened) {
+    editValue(this.#session, opened, () => {
+      delete opened?.read;
+      this.#loadDetails();
     });
-    if (!form) return;
-    const body = { key: key || form.key, value: parseUserValue(form.value), ...(version && { expected_version: version, ttl_ms: 0 }) };
-    await runAction(() => this.#live.request(version ? "cas" : "write", { method: "POST", body }), (result) => `Wrote ${result.key}, version ${result.version}`);
-    if (this.#opened?.key === body.key) delete this.#opened.read;
   }
 
   // --- Rendering ---
 
   #search(event) {
-    this.#searchText = event.target.value.trim();
+    this.#searchText = event.target.value;
     clearTimeout(this.#searchTimer);
-    this.#searchTimer = setTimeout(() => this.load().catch(() => {}), 200);
+    this.#searchTimer = setTimeout(() => ignoreLostConnection(this.load()), 200);
   }
 
   /** Render the table. Copies of keys whose home is in `unavailableHomes` are marked as unusable. `aside` is shown beside it. */
@@ -245,10 +234,10 @@ export class Copies {
         <div><dt>Version</dt><dd>${version || "no value"}</dd></div>
         ${transaction && html`<div><dt>In progress</dt><dd>${transaction.request} by ${transaction.by}${transaction.waits_for.length > 0 && `, waiting for ${transaction.waits_for.join(", ")}`}</dd></div>`}
       </dl>
-      ${read && html`<p class="soft">Version ${read.version}, read at ${formatTime(read.at)}:</p><pre>${JSON.stringify(read.value, null, 2)}</pre>`}
+      ${read && html`<p class="soft">Version ${read.version}, read at ${formatTime(read.at)}:</p><pre>${formatJson(read.value)}</pre>`}
       <p>
-        <button class="small" onClick=${() => this.#read(key)}>Read on this node</button>${" "}
-        <button class="small" onClick=${() => this.#write(key, read?.version)}>Write on this node…</button>
+        <button class="small" onClick=${() => this.#session.run(() => this.#read(this.#opened))}>Read on this node</button>${" "}
+        <button class="small" onClick=${() => this.#write(this.#opened)}>Write on this node…</button>
       </p>`;
   }
 }

@@ -150,8 +150,15 @@ async def test_write_spares_a_value_that_is_newer_than_the_displayed_one(
     await write(cluster, 1, "flag", "theirs")
     await page.get_by_label("Value", exact=True).fill("mine")
     await page.get_by_role("button", name="Write", exact=True).click()
-    await expect(page.locator(".notification.bad")).to_be_visible()
+    await expect(page.get_by_role("alert")).to_contain_text("Version mismatch")
     assert (await request_json(cluster, 2, "/read?key=flag"))["value"] == "theirs"
+    await write(cluster, 1, "flag", "theirs again")
+    async with page.expect_response("**/cas") as response:
+        await page.get_by_role("button", name="Overwrite").click()
+    assert (await response.value).status == 409
+    await page.get_by_role("button", name="Overwrite").click()
+    await expect(page.get_by_role("dialog")).to_have_count(0)
+    assert (await request_json(cluster, 2, "/read?key=flag"))["value"] == "mine"
 
 
 async def test_large_cache_is_paginated_and_searchable(visitor: Visitor, cluster: Cluster) -> None:
@@ -321,5 +328,5 @@ async def test_token_is_required_and_limits_permissions(visitor: Visitor, tmp_pa
         await page.get_by_label("Key", exact=True).fill("guarded")
         await page.get_by_label("Value", exact=True).fill("2")
         await page.get_by_role("button", name="Write", exact=True).click()
-        await expect(page.locator(".notification.bad")).to_contain_text("Insufficient permissions")
+        await expect(page.get_by_role("alert")).to_contain_text("Insufficient permissions")
         await visitor.close()  # Close the browser before the nodes stop.

@@ -76,6 +76,11 @@ async def test_shows_nodes_locks_waits_and_deadlock(visitor: Visitor, cluster: L
     await expect(page.get_by_role("alert")).to_contain_text("Deadlock detected")
     await expect(page.get_by_role("alert")).to_contain_text("ann requested customers")
     await expect(page.locator("svg .client.lit")).to_have_count(2)
+    later_page, _ = await open_dashboard(visitor, cluster)
+    await expect(later_page.get_by_role("alert")).to_have_text(
+        await page.get_by_role("alert").inner_text()
+    )
+    await expect(later_page.locator("svg .client.lit")).to_have_count(2)
     await page.get_by_role("button", name="orders").click()
     await expect(page.get_by_role("table", name="waiters")).to_contain_text("<b>bob</b>")
     await cluster.request(leader, "/release_all", {"client_id": "ann"})
@@ -147,7 +152,7 @@ async def test_search_and_graph_limits_on_phone(visitor: Visitor, cluster: LockC
         ]
     ]
     await expect(page.get_by_text("And 44 more clients.")).to_be_visible()
-    await expect(page.locator("svg .edge")).to_have_count(20)
+    await expect(page.locator("svg.waits").last.locator(".edge")).to_have_count(20)
     assert (await acquire(cluster, leader, "clerk0", LONG_NAME, wait_ms=60_000)).status == 409
     await expect(page.locator("svg .client.lit")).to_have_count(2)
     assert await page.locator("svg .client.lit").evaluate_all(NAMES_FIT_JS)
@@ -234,7 +239,8 @@ async def test_force_release_spares_a_hold_granted_during_the_dialog(
         await acquire(cluster, leader, successor, "a-job")
         await page.get_by_label("Reason").fill("hung")
         await page.keyboard.press("Enter")
-        await expect(page.locator(".notification")).to_contain_text(notice)
+        await expect(page.get_by_text(notice)).to_be_visible()
+        await page.keyboard.press("Escape")
         (holder,) = (await cluster.request(leader, "/locks/a-job")).json["holders"]
         assert holder["client_id"] == successor
 

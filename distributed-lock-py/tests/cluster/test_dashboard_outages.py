@@ -2,6 +2,7 @@
 
 import asyncio
 import shutil
+from datetime import datetime
 from pathlib import Path
 
 import pytest
@@ -88,3 +89,35 @@ async def test_classroom_draws_timers_messages_and_logs(visitor: Visitor, tmp_pa
         await cluster.leader(timeout_s=CLASSROOM_DEADLINE_S)
         await expect(raft.get_by_role("img", name=": leader")).to_have_count(1)
         await page.close()
+
+
+async def test_restarted_node_does_not_show_old_events_as_new(
+    visitor: Visitor, tmp_path: Path
+) -> None:
+    from playwright.async_api import expect
+
+    async def force_release(name: str) -> None:
+        await cluster.request(leader, "/acquire", {"lock_name": name, "client_id": "ann"})
+        await cluster.request(leader, "/admin/force_release", {"lock_name": name, "reason": "hung"})
+
+    async def event_time(index: int, name: str) -> datetime:
+        page = await visitor.open(cluster.url(index, "/"), timezone_id="UTC")
+        row = page.get_by_role("listitem").filter(has_text=f"Force-released {name}")
+        text = await row.locator("time").inner_text()
+        await expect(page.get_by_text("Force-released replayed")).to_have_count(
+            int(index == leader)
+        )
+        await visitor.close()
+        return datetime.strptime(f"{text} +0000", "%H:%M:%S %z")
+
+    async with make_cluster(tmp_path) as cluster:
+        leader = await cluster.leader()
+        follower = (leader + 1) % cluster.size
+        await force_release("replayed")
+        await event_time(leader, "replayed")  # Meanwhile, the follower stores the entry.
+        await cluster.nodes[follower].terminate()
+        await force_release("missed")
+        await asyncio.sleep(4)  # The event must be older than the follower's start.
+        await cluster.start_all()
+        difference = await event_time(follower, "missed") - await event_time(leader, "missed")
+        assert difference.seconds in (0, 1, 86_399), "the times may differ only by their rounding"

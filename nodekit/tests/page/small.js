@@ -1,16 +1,14 @@
-import { Frame, Live, draw, html, redraw } from "./kit.js";
+import { html, runDashboard } from "./kit.js";
 
-let status = {};
+function createPage(session) {
+  let status = {};
+  return {
+    async begin() {
+      status = await session.request("status");
+    },
+    event() {},
+    render: () => ({ node: status.id, content: html`<section><h2>This node</h2><pre>${JSON.stringify(status, null, 2)}</pre></section>` }),
+  };
+}
 
-const live = new Live({
-  async begin() {
-    status = await live.request("status");
-  },
-  event() {},
-  changed: redraw,
-});
-
-draw(() => html`
-  <${Frame} name="A small node" node=${status.id} live=${live}>
-    <section><h2>This node</h2><pre>${JSON.stringify(status, null, 2)}</pre></section>
-  <//>`);
+runDashboard({ name: "A small node", createPage });

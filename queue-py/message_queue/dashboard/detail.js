@@ -2,8 +2,8 @@
 
 import { History } from "./charts.js";
 import {
-  Loader, MAX_ROWS, Table, confirmDialog, focus, formatBytes, formatDuration, formatNumber, formatTimestamp, html, pluralize,
-  redraw, runAction,
+  Loader, MAX_ROWS, Table, focus, formatBytes, formatDuration, formatJson, formatNumber, formatTimestamp, html, isJson,
+  parseJson, pluralize, redraw,
 } from "./kit.js";
 import { Traffic, depth } from "./traffic.js";
 
@@ -22,10 +22,11 @@ export const queueLink = (queue) => html`<a href="#${encodeURIComponent(queue)}"
 /** Format a duration that was `ms` long at the time `at` of `performance.now()`. Return "" if it is unknown. */
 export const formatAge = (ms, at) => (Number.isFinite(ms) ? formatDuration(ms + performance.now() - at) : "");
 
-function formatBody(body) {
-  if (typeof body === "string") return body;
-  const text = JSON.stringify(body);
-  return text.length <= MAX_INLINE_CHARS ? text : JSON.stringify(body, null, 2);
+/** Format a body or a header, which is JSON text. A string keeps its quotes if it would otherwise look like another value. */
+function formatBody(json) {
+  const text = json.startsWith('"') && JSON.parse(json);
+  if (text && text.trim() && !isJson(text)) return text;
+  return formatJson(json, { isIndented: json.length > MAX_INLINE_CHARS });
 }
 
 function Reason({ message: { reason, nack_reason: nackReason, deliveries = 0 } }) {
@@ -38,7 +39,9 @@ function Reason({ message: { reason, nack_reason: nackReason, deliveries = 0 } }
 /** The open queue. Each has its own instance, so a dialog that outlives the view still acts on the queue that it names. */
 export class QueueDetail {
   stats = null; // The response of GET /queues/{name}, and in `at` the time at which it arrived.
-  #live;
+  loader;
+  #pageLoader;
+  #session;
   #error = ""; // Why the statistics could not be loaded.
   #tab = "ready";
   #page = null; // The response of the current tab's peek with `at`, or `{error}`. It is null while it is loading.
@@ -47,12 +50,14 @@ export class QueueDetail {
   #history = new History();
   #isClosed = false;
 
-  constructor(live, name) {
-    this.#live = live;
+  constructor(session, name) {
+    this.#session = session;
     this.name = name;
+    this.loader = new Loader(session, (isCurrent) => this.#loadStats(isCurrent));
+    this.#pageLoader = new Loader(session, (isCurrent) => this.#loadPage(isCurrent));
   }
 
-  loader = new Loader(async (isCurrent) => {
+  async #loadStats(isCurrent) {
     if (this.#isClosed) return 0;
     const stats = await this.#fetch(path(this.name), this.loader);
     if (!isCurrent()) return 0;
@@ -64,21 +69,21 @@ export class QueueDetail {
     this.sample();
     this.#pageLoader.soon();
     return 450;
-  });
+  }
 
-  #pageLoader = new Loader(async (isCurrent) => {
+  async #loadPage(isCurrent) {
     if (this.#isClosed || !this.stats) return 0;
     const [queue, state] = this.#tab === "dead" ? [this.stats.settings.dead_letter, "ready"] : [this.name, this.#tab];
     const page = await this.#fetch(path(queue, `/peek?max=${this.#peekLimit}&state=${state}`), this.#pageLoader);
-    const messages = (page.messages ?? []).map((message) => ({ ...message, body: formatBody(message.body) }));
+    const messages = (page.messages ?? []).map((message) => ({ ...message, body: formatBody(message.body), headers: parseJson(message.headers, () => true) }));
     if (isCurrent()) this.#page = { ...page, messages };
     return Math.max(450, messages.reduce((sum, { body }) => sum + body.length, 0) / 200); // Poll less often when bodies are large.
-  });
+  }
 
   /** Return a response with its time of arrival in `at`, or `{error}`. */
   async #fetch(target, loader) {
     try {
-      return { ...(await this.#live.request(target, { verbatim: "body" })), at: performance.now() };
+      return { ...(await this.#session.request(target, { verbatim: ["body", "headers"] })), at: performance.now() };
     } catch (error) {
       if (!error.status) throw error;
       if (error.status === 503) loader.soon(); // The partition is changing leaders.
@@ -111,16 +116,22 @@ export class QueueDetail {
 
   // --- Actions ---------------------------------------------------------------------------------------
 
-  async #confirmAndRun(dialog, target, options, describe) {
-    if (!(await confirmDialog(dialog))) return;
-    await runAction(() => this.#live.request(target, options), describe);
+  /** Ask for confirmation of a request. `describe(response)` returns the notification. */
+  #confirmAndRun(dialog, target, options, describe) {
     this.loader.now();
-    this.#pageLoader.now();
+    this.#session.openDialog({
+      ...dialog,
+      submit: async () => describe(await this.#session.request(target, options)),
+      settled: () => [this.loader, this.#pageLoader].forEach((loader) => loader.now()),
+    });
   }
 
   #purge() {
-    const [ready, inFlight, delayed] = [this.stats.ready, this.stats.in_flight, this.stats.delayed].map(formatNumber);
-    const text = `This removes the whole content of the queue, whether it is listed or not: currently ${ready} ready, ${inFlight} in-flight and ${delayed} delayed messages.`;
+    const text = () => {
+      if (!this.stats) return "This removes the whole content of the queue. Its current size is unknown.";
+      const [ready, inFlight, delayed] = [this.stats.ready, this.stats.in_flight, this.stats.delayed].map(formatNumber);
+      return `This removes the whole content of the queue, whether it is listed or not: currently ${ready} ready, ${inFlight} in-flight and ${delayed} delayed messages.`;
+    };
     this.#confirmAndRun(
       { title: `Purge ${this.name}?`, text, action: "Purge queue", danger: true },
       path(this.name, "/messages"), { method: "DELETE" },
@@ -132,7 +143,7 @@ export class QueueDetail {
     const { dead, ready, settings } = this.stats;
     const destination = dead ? `to ${this.name}` : "to their source queues";
     const subject = dead ? `The messages in ${settings.dead_letter} that came from ${this.name}` : `Up to ${pluralize(ready, "message")}`;
-    const text = `${subject} will be delivered again, with the attempt count reset. Fix the cause of the failures first.`;
+    const text = () => `${subject} will be delivered again, with the attempt count reset. Fix the cause of the failures first.`;
     this.#confirmAndRun(
       { title: `Move the dead letters back ${destination}?`, text, action: "Move messages" },
       path(this.name, "/redrive"), { method: "POST" },
@@ -148,7 +159,7 @@ export class QueueDetail {
 
   #redriveOne({ id, source }) {
     this.#confirmAndRun(
-      { title: `Move this dead letter back to ${source}?`, text: `Message ${id} will be delivered again, with the attempt count reset.`, action: "Move message" },
+      { title: `Move this dead letter back to ${source}?`, text: () => `Message ${id} will be delivered again, with the attempt count reset.`, action: "Move message" },
       path(this.name, "/redrive"), { method: "POST", body: { id } },
       ({ status, messages }) => (status === "redriving" ? `The dead letter is moving back to ${source}` : `Moved ${pluralize(messages, "dead letter")} back to ${source}`),
     );
@@ -156,7 +167,7 @@ export class QueueDetail {
 
   #deleteOne({ id, queue }) {
     this.#confirmAndRun(
-      { title: "Delete this dead letter?", text: `This removes only message ${id} from ${queue}.`, action: "Delete message", danger: true },
+      { title: "Delete this dead letter?", text: () => `This removes only message ${id} from ${queue}.`, action: "Delete message", danger: true },
       path(queue, `/messages/${id}`), { method: "DELETE" },
       ({ messages }) => `Removed ${pluralize(messages, "message")} from ${queue}`,
     );

@@ -1,96 +1,129 @@
 // The dashboard's list of topics and their subscriptions, with the actions that change them.
 
-import { Loader, Table, confirmDialog, formatNumber, html, parseUserValue, pluralize, runAction } from "./kit.js";
+import { Conflict, JsonText, Loader, Table, formatJson, formatNumber, html, jsonOrString, pluralize } from "./kit.js";
 
 const RELOAD_MS = 1900;
 
 const topicPath = (topic) => `topics/${encodeURIComponent(topic)}`;
 const subscriptionPath = (topic, queue) => `${topicPath(topic)}/subscriptions/${encodeURIComponent(queue)}`;
-/** Parse an optional JSON field of a dialog. The node rejects text that is not a JSON object. */
-const parseOptional = (text) => (text.trim() ? parseUserValue(text) : null);
+/** Return an optional JSON field of a dialog. The node rejects JSON that is not an object. */
+const optionalJson = (text, label) => (text.trim() ? new JsonText(text, label) : null);
+const formatFilter = ({ filter }) => (filter === "null" ? "" : formatJson(filter, { isIndented: false }));
+const describePending = (count) => (count ? ` ${pluralize(count, "pending message")} will be lost.` : "");
 
-/** The topics of the cluster. `live` is the dashboard's connection, and `onPublish()` is called after each publish. */
+/** The topics of the cluster. `onPublish()` is called after each publish. */
 export class Topics {
-  #live;
+  #session;
   #onPublish;
   #listing = null; // The latest response of GET /topics.
 
-  constructor(live, onPublish) {
-    this.#live = live;
+  constructor(session, onPublish) {
+    this.#session = session;
     this.#onPublish = onPublish;
-    this.loader = new Loader(async (isCurrent) => {
-      const listing = await live.request("topics", { verbatim: "filter" });
+    this.loader = new Loader(session, async (isCurrent) => {
+      const listing = await session.request("topics", { verbatim: ["filter"] });
       if (isCurrent()) this.#listing = listing;
       if (!listing.complete) this.loader.soon();
       return RELOAD_MS;
     });
   }
 
-  async #change(method, path, body, description) {
-    await runAction(() => this.#live.request(path, { method, body }), () => description);
-    this.loader.now();
+  /** Return the subscriptions of a topic in the latest listing. */
+  subscriptionsOf(topic) {
+    return this.#listing?.topics.find((row) => row.topic === topic)?.subscriptions ?? [];
   }
 
-  async #subscribe() {
-    const form = await confirmDialog({
+  /** Show a dialog, and reload the topics for its counts and after each attempt. */
+  #openDialog(options) {
+    this.loader.now();
+    this.#session.openDialog({ settled: () => this.loader.now(), ...options });
+  }
+
+  #subscribe() {
+    this.#openDialog({
       title: "Subscribe a queue to a topic",
-      text: "The queue receives a copy of each later message. The topic is created if it does not exist.",
+      text: () => "The queue receives a copy of each later message. The topic is created if it does not exist.",
       fields: [
-        { name: "topic", label: "Topic", required: true },
-        { name: "queue", label: "Queue", required: true },
+        { name: "topic", label: "Topic", required: true, isKey: true },
+        { name: "queue", label: "Queue", required: true, isKey: true },
         { name: "filter", label: "Filter", hint: 'Optional. The headers that a message must have, such as {"kind": ["order", "refund"]}.' },
       ],
       action: "Subscribe",
+      submit: async ({ topic, queue, filter }, confirmed) => {
+        const body = { filter: optionalJson(filter, "The filter") };
+        const old = await this.#findSubscription(topic, queue);
+        const description = old && `${formatFilter(old) ? `the filter ${formatFilter(old)}` : "no filter"}${old.envelope ? " and SNS envelopes, which it keeps" : ""}`;
+        if (old && description !== confirmed) throw new Conflict(`${queue} already subscribes to ${topic}, with ${description}.`, "Replace filter", description);
+        await this.#session.request(subscriptionPath(topic, queue), { method: "PUT", body: { ...body, envelope: old?.envelope } });
+        return `Subscribed ${queue} to ${topic}`;
+      },
     });
-    if (!form) return;
-    const body = { filter: parseOptional(form.filter) };
-    await this.#change("PUT", subscriptionPath(form.topic, form.queue), body, `Subscribed ${form.queue} to ${form.topic}`);
   }
 
-  async #unsubscribe(topic, { queue, pending }) {
-    const confirmed = await confirmDialog({
+  async #findSubscription(topic, queue) {
+    const { topics, complete } = await this.#session.request("topics", { verbatim: ["filter"] });
+    const row = topics.find((candidate) => candidate.topic === topic);
+    if (!row && !complete) throw new Error("Nothing was changed, because the topic's owner may be unavailable. Try again.");
+    return row?.subscriptions.find((subscription) => subscription.queue === queue);
+  }
+
+  #unsubscribe(topic, queue) {
+    const countPending = () => this.subscriptionsOf(topic).find((subscription) => subscription.queue === queue)?.pending;
+    this.#openDialog({
       title: `Unsubscribe ${queue} from ${topic}?`,
-      text: `The queue keeps its messages.${pending ? ` ${pluralize(pending, "pending message")} will not reach it.` : ""}`,
+      text: () => `The queue keeps the messages that it has received.${describePending(countPending())}`,
       action: "Unsubscribe",
       danger: true,
+      submit: async () => {
+        await this.#session.request(subscriptionPath(topic, queue), { method: "DELETE" });
+        return `Unsubscribed ${queue} from ${topic}`;
+      },
     });
-    if (confirmed) await this.#change("DELETE", subscriptionPath(topic, queue), undefined, `Unsubscribed ${queue} from ${topic}`);
   }
 
-  async #delete({ topic, subscriptions }) {
-    const confirmed = await confirmDialog({
+  #delete(topic) {
+    this.#openDialog({
       title: `Delete ${topic}?`,
-      text: `This removes the topic and its ${pluralize(subscriptions.length, "subscription")}. The queues keep their messages.`,
+      text: () => {
+        const subscriptions = this.subscriptionsOf(topic);
+        const pending = subscriptions.reduce((sum, subscription) => sum + subscription.pending, 0);
+        return `This removes the topic and its ${pluralize(subscriptions.length, "subscription")}. The queues keep the messages that they have received.${describePending(pending)}`;
+      },
       action: "Delete topic",
       danger: true,
+      submit: async () => {
+        await this.#session.request(topicPath(topic), { method: "DELETE" });
+        return `Deleted ${topic}`;
+      },
     });
-    if (confirmed) await this.#change("DELETE", topicPath(topic), undefined, `Deleted ${topic}`);
   }
 
-  async #publish(topic) {
-    const form = await confirmDialog({
+  #publish(topic) {
+    this.#openDialog({
       title: `Publish a message to ${topic}`,
       fields: [
         { name: "body", label: "Body", lines: true, required: true, hint: "Input that is not valid JSON is sent as a string." },
         { name: "headers", label: "Headers", hint: 'Optional. A JSON object, such as {"kind": "order"}.' },
       ],
       action: "Publish",
+      submit: async (form) => {
+        const body = { topic, body: jsonOrString(form.body), headers: optionalJson(form.headers, "The text of the headers") };
+        const { copies } = await this.#session.request("publish", { method: "POST", body });
+        this.#onPublish();
+        return `Published to ${pluralize(copies, "queue")}`;
+      },
     });
-    if (!form) return;
-    const body = { topic, body: parseUserValue(form.body), headers: parseOptional(form.headers) };
-    await runAction(() => this.#live.request("publish", { method: "POST", body }), ({ copies }) => `Published to ${pluralize(copies, "queue")}`);
-    this.loader.now();
-    this.#onPublish();
   }
 
   #renderSubscription(topic, subscription) {
-    const { queue, filter, pending } = subscription;
+    const { queue, pending } = subscription;
+    const filter = formatFilter(subscription);
     return html`
       <li key=${queue}>
         <a href="#${encodeURIComponent(queue)}">${queue}</a>
-        ${filter && html`<code>${JSON.stringify(filter)}</code>`}
+        ${filter && html`<code>${filter}</code>`}
         ${pending > 0 && html`<span class="tag warn">${formatNumber(pending)} pending</span>`}
-        <button class="plain" aria-label="Unsubscribe ${queue} from ${topic}" onClick=${() => this.#unsubscribe(topic, subscription)}>Unsubscribe…</button>
+        <button class="plain" aria-label="Unsubscribe ${queue} from ${topic}" onClick=${() => this.#unsubscribe(topic, queue)}>Unsubscribe…</button>
       </li>`;
   }
 
@@ -112,7 +145,7 @@ export class Topics {
           { title: "Actions", cell: (row) => html`
             <span class="actions">
               <button aria-label="Publish to ${row.topic}" onClick=${() => this.#publish(row.topic)}>Publish…</button>
-              <button aria-label="Delete ${row.topic}" onClick=${() => this.#delete(row)}>Delete…</button>
+              <button aria-label="Delete ${row.topic}" onClick=${() => this.#delete(row.topic)}>Delete…</button>
             </span>` },
         ]} />
       </section>`;

@@ -217,7 +217,8 @@ async def test_dashboard_with_token_many_queues_and_reconnect(
         visitor.expect_error("403")
         await page.get_by_role("button", name="Purge…").click()
         await page.get_by_role("button", name="Purge queue").click()
-        await expect(page.locator(".notification.bad")).to_contain_text("Insufficient permissions")
+        await expect(page.get_by_role("alert")).to_contain_text("Insufficient permissions")
+        await page.get_by_role("button", name="Cancel").click()
 
         visitor.expect_error("net::ERR_")
         visitor.expect_error("503")  # Returned while the node recovers.

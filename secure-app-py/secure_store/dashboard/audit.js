@@ -6,7 +6,7 @@ const MAX_ENTRIES = 500;
 const TONES = { denied: "bad", failed: "warn", unknown: "warn", system: "soft", allowed: "" };
 
 export class AuditLog {
-  #live;
+  #session;
   #permissions;
   #lines = []; // Newest first.
   #buffered = null; // Entries that arrived while the view is paused, or null if it is not paused.
@@ -17,8 +17,8 @@ export class AuditLog {
   #searchResults = null;
   #nodes = new Set();
 
-  constructor(live, permissions) {
-    this.#live = live;
+  constructor(session, permissions) {
+    this.#session = session;
     this.#permissions = permissions;
   }
 
@@ -62,7 +62,7 @@ export class AuditLog {
       const remaining = Object.entries(older.before).filter(([, before]) => before !== null);
       await Promise.all(remaining.map(async ([node, before]) => {
         const query = new URLSearchParams({ node, before, search: this.#query, limit: MAX_ROWS });
-        const page = await this.#live.request(`audit?${query}`);
+        const page = await this.#session.request(`audit?${query}`);
         older.before[node] = page.before;
         older.lines = merge(older.lines, page.entries, Infinity);
       }));

@@ -9,13 +9,13 @@ const MAX_GROUPS = 8;
 const REASONS = { 401: "Unauthenticated", 403: "Forbidden", 429: "Throttled" };
 
 export class Denials {
-  #live;
+  #session;
   #entries = []; // Newest first.
   // The last search of each node's log: {atMs, denialCount, hasGap}. `hasGap` is true if entries were missed since.
   #searches = new Map();
 
-  constructor(live) {
-    this.#live = live;
+  constructor(session) {
+    this.#session = session;
   }
 
   clear() {
@@ -36,7 +36,7 @@ export class Denials {
     if (last && (!last.hasGap || last.denialCount === denialCount || Date.now() - last.atMs < SEARCH_INTERVAL_MS)) return;
     this.#searches.set(node, { atMs: Date.now(), denialCount, hasGap: false });
     try {
-      this.onLines(await this.#live.request(`audit?${new URLSearchParams({ node, search: " denied ", before: 0, limit: MAX_ROWS })}`));
+      this.onLines(await this.#session.request(`audit?${new URLSearchParams({ node, search: " denied ", before: 0, limit: MAX_ROWS })}`));
       redraw();
     } catch {
       this.#searches.set(node, { atMs: Date.now(), denialCount: null, hasGap: true }); // The banner reports an outage.
@@ -44,7 +44,7 @@ export class Denials {
   }
 
   draw() {
-    const entries = this.#entries.filter(({ ts }) => Date.now() - Date.parse(ts) < MAX_AGE_MS);
+    const entries = this.#entries.filter(({ ts }) => this.#session.now() - Date.parse(ts) < MAX_AGE_MS);
     const groups = new Map();
     for (const entry of entries) {
       const id = [entry.who || entry.addr, entry.name, entry.action, entry.key, entry.status].join("\n");

@@ -32,6 +32,9 @@ function assessPrimary(local, isReady) {
       action: html`Check ${replica} first. If it is down and the witness cannot be restored, run ${promoteCommand(local)}.`,
     };
   }
+  if (!isReady && local.degraded && local.mode === "strict") {
+    return { level: "unavailable", reason: `Reads work, but writes get 503, because the pair is strict and ${replica} is not in step.`, action: reconnect };
+  }
   if (!isReady) return { level: "unavailable", reason: "The primary rejects writes with 503.", action: local.degraded ? reconnect : "Read this node's log." };
   if (local.degraded) {
     return {

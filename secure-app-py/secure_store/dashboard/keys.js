@@ -2,28 +2,28 @@
 // A value is fetched only when the user reveals or edits it.
 
 import { createSecret, deleteSecret, editSecret } from "./editor.js";
-import { MAX_ROWS, formatDuration, formatTime, formatTimestamp, html, redraw } from "./kit.js";
+import { MAX_ROWS, formatDuration, formatJson, formatTimestamp, html, ignoreLostConnection, isJson, redraw } from "./kit.js";
 
 const SEARCH_DEBOUNCE_MS = 200;
+const ACTIONS = { write: "edit", delete: "delete" }; // The name on the page for each verb.
 
 export class Keys {
-  #live;
+  #session;
   #names = [];
   #isLoaded = false;
-  #changed = new Map(); // Maps a key to the time of its last observed change.
   #hasMore = false;
   #prefix = "";
   #loadId = 0;
   #debounceTimer = 0;
-  #opened = null; // {key, verbs, versions, revealed: version -> rendered value, error}
+  #opened = null; // {key, verbs, versions, revealed, error}. `revealed` maps `identify(entry)` to JSON text.
 
-  constructor(live) {
-    this.#live = live;
+  constructor(session) {
+    this.#session = session;
   }
 
   /** Hide all revealed values. */
   hideValues() {
-    if (this.#opened) this.#opened.revealed = {};
+    if (this.#opened) this.#opened.revealed = new Map();
   }
 
   async load() {
@@ -32,7 +32,7 @@ export class Keys {
     let after = "";
     // The server may end a page early after many deleted or hidden keys.
     while (after !== null && names.length < MAX_ROWS) {
-      const page = await this.#live.request(`list?${new URLSearchParams({ limit: MAX_ROWS - names.length, prefix: this.#prefix, after })}`);
+      const page = await this.#session.request(`list?${new URLSearchParams({ limit: MAX_ROWS - names.length, prefix: this.#prefix, after })}`);
       if (loadId !== this.#loadId) return; // A newer load has superseded this one.
       names.push(...page.keys);
       after = page.next;
@@ -50,8 +50,6 @@ export class Keys {
     for (const [key, exists] of Object.entries(existsByKey)) {
       if (key === this.#opened?.key) this.#loadHistory(this.#opened);
       const isShown = key.startsWith(this.#prefix) && (!this.#hasMore || key <= this.#names.at(-1));
-      if (exists && isShown) this.#changed.set(key, Date.now());
-      else this.#changed.delete(key);
       if (exists && isShown && !this.#names.includes(key)) {
         const names = [...this.#names, key].sort((a, b) => (a < b ? -1 : 1));
         this.#hasMore ||= names.length > MAX_ROWS;
@@ -59,17 +57,17 @@ export class Keys {
       } else if (!exists) this.#names = this.#names.filter((name) => name !== key);
     }
     // Keys beyond the list take the place of deleted ones.
-    if (more || (this.#hasMore && this.#names.length < MAX_ROWS)) this.load().catch(() => {});
+    if (more || (this.#hasMore && this.#names.length < MAX_ROWS)) ignoreLostConnection(this.load());
   }
 
   #search(event) {
     this.#prefix = event.target.value;
     clearTimeout(this.#debounceTimer);
-    this.#debounceTimer = setTimeout(() => this.load().catch(() => {}), SEARCH_DEBOUNCE_MS);
+    this.#debounceTimer = setTimeout(() => ignoreLostConnection(this.load()), SEARCH_DEBOUNCE_MS);
   }
 
   #toggleKey(key) {
-    this.#opened = this.#opened?.key === key ? null : { key, verbs: [], revealed: {} };
+    this.#opened = this.#opened?.key === key ? null : { key, revealed: new Map() };
     if (this.#opened) this.#loadHistory(this.#opened);
     redraw();
   }
@@ -77,9 +75,9 @@ export class Keys {
   async #loadHistory(opened) {
     try {
       const query = `key=${encodeURIComponent(opened.key)}`;
-      const { verbs } = await this.#live.request(`capabilities?${query}`);
+      const { verbs } = await this.#session.request(`capabilities?${query}`);
       const mayRead = verbs.includes("read");
-      opened.versions = mayRead ? (await this.#live.request(`history?${query}`)).versions.reverse() : undefined;
+      opened.versions = mayRead ? (await this.#session.request(`history?${query}`)).versions.reverse() : undefined;
       opened.error = mayRead ? "" : "This token may not read this key.";
       opened.verbs = verbs;
     } catch (error) {
@@ -88,17 +86,11 @@ export class Keys {
     redraw();
   }
 
-  async #toggleValue(opened, version) {
-    if (version in opened.revealed) delete opened.revealed[version];
-    else {
-      try {
-        const { value } = await this.#live.request(`get?key=${encodeURIComponent(opened.key)}&version=${version}`, { verbatim: "value" });
-        opened.revealed[version] = renderValue(value);
-      } catch (error) {
-        opened.error = error.message;
-      }
-    }
-    redraw();
+  async #toggleValue(opened, entry) {
+    const { key, revealed } = opened; // If the values are hidden meanwhile, the response is stored in a discarded map.
+    if (revealed.delete(identify(entry))) return;
+    const { value } = await this.#session.request(`get?${new URLSearchParams({ key, version: entry.version })}`, { verbatim: ["value"] });
+    revealed.set(identify(entry), value);
   }
 
   draw({ roles, may_write: mayWrite }) {
@@ -108,13 +100,14 @@ export class Keys {
           <h2 id="keys">Keys</h2>
           <div class="right">
             <input type="search" aria-label="Filter keys by prefix" placeholder="Key prefix…" value=${this.#prefix} onInput=${(event) => this.#search(event)} />
-            ${mayWrite && html`<button onClick=${() => createSecret(this.#live, this.#prefix)}>New secret</button>`}
+            ${mayWrite && html`<button onClick=${() => createSecret(this.#session, this.#prefix)}>New secret</button>`}
           </div>
         </div>
+        ${!mayWrite && html`<p class="soft">This token may not create or edit keys, because its policies do not allow writing.</p>`}
         ${this.#names.length === 0
           ? html`<p class="empty">${!this.#isLoaded ? "Loading…" : this.#prefix ? `No key that this token may list starts with “${this.#prefix}”.` : `There are no keys that this token may list (${roles.join(", ") || "no role"}).`}</p>`
           : html`<table aria-labelledby="keys">
-              <thead><tr><th scope="col">Key</th><th scope="col" class="number">Last change seen</th></tr></thead>
+              <thead><tr><th scope="col">Key</th></tr></thead>
               <tbody>${this.#names.map((key) => this.#row(key))}</tbody>
             </table>`}
         ${this.#hasMore && html`<p class="more">Showing the first ${MAX_ROWS} keys. Enter a prefix to find others.</p>`}
@@ -123,49 +116,60 @@ export class Keys {
 
   #row(key) {
     const isOpen = this.#opened?.key === key;
-    const at = this.#changed.get(key);
     return html`
       <tr key=${key} class=${isOpen ? "opened" : ""}>
         <td class="name"><button class="plain" aria-expanded=${isOpen} onClick=${() => this.#toggleKey(key)}>${key}</button></td>
-        <td class="number soft">${at && formatTime(at)}</td>
       </tr>
-      ${isOpen && html`<tr key="${key}\n" class="detail"><td colspan="2">${this.#history(this.#opened)}</td></tr>`}`;
+      ${isOpen && html`<tr key="${key}\n" class="detail"><td>${this.#history(this.#opened)}</td></tr>`}`;
   }
 
   #history(opened) {
-    const { key, verbs, versions, revealed, error } = opened;
+    const { key, verbs, versions, error } = opened;
+    const session = this.#session;
+    // Without a connection, the page would not learn that the token or a value has ended.
+    if (session.state !== "live" || session.readiness.isSilent) this.hideValues();
+    const missingActions = Object.keys(ACTIONS).filter((verb) => verbs && !verbs.includes(verb)).map((verb) => ACTIONS[verb]);
     return html`
       <div class="actions">
-        ${verbs.includes("write") && html`<button class="small" aria-label="Edit ${key}" onClick=${() => editSecret(this.#live, key, versions?.[0])}>Edit</button>`}
-        ${verbs.includes("delete") && html`<button class="small" aria-label="Delete ${key}" onClick=${() => deleteSecret(this.#live, key, versions?.[0])}>Delete</button>`}
+        ${verbs?.includes("write") && html`<button class="small" aria-label="Edit ${key}" onClick=${() => session.run(() => editSecret(session, key, versions?.[0]))}>Edit</button>`}
+        ${verbs?.includes("delete") && html`<button class="small" aria-label="Delete ${key}" onClick=${() => deleteSecret(session, key, versions?.[0])}>Delete</button>`}
       </div>
+      ${missingActions.length > 0 && html`<p class="soft">This token may not ${missingActions.join(" or ")} this key.</p>`}
       ${error && html`<p class="bad" role="alert">${error}</p>`}
       ${versions && html`
         <table aria-label="History of ${key}">
           <thead><tr><th scope="col">Version</th><th scope="col">Written</th><th scope="col">Value</th></tr></thead>
           <tbody>${versions.map((entry) => html`
-            <tr key=${entry.version}>
-              <td>${entry.version}</td><td>${formatTimestamp(entry.created_ms)}</td>
-              <td>${entry.readable
-                ? html`<button class="small" aria-expanded=${entry.version in revealed} aria-label="${entry.version in revealed ? "Hide" : "Show"} version ${entry.version}"
-                    onClick=${() => this.#toggleValue(opened, entry.version)}>${entry.version in revealed ? "Hide" : "Show"}</button>${expiry(entry)}`
-                : html`<span class="soft">${unreadableReason(entry)}</span>`}
-                ${entry.readable && revealed[entry.version]}</td>
-            </tr>`)}
+            <tr key=${identify(entry)}><td>${entry.version}</td><td>${formatTimestamp(entry.created_ms)}</td><td>${this.#value(opened, entry)}</td></tr>`)}
           </tbody>
         </table>`}`;
   }
+
+  #value(opened, entry) {
+    const remainingMs = (entry.expires_ms || Infinity) - this.#session.now();
+    if (!entry.readable || remainingMs <= 0) {
+      opened.revealed.delete(identify(entry));
+      return html`<span class="soft">${unreadableReason(entry)}</span>`;
+    }
+    const json = opened.revealed.get(identify(entry));
+    const action = json ? "Hide" : "Show";
+    return html`
+      <button class="small" aria-expanded=${Boolean(json)} aria-label="${action} version ${entry.version}"
+        onClick=${() => this.#session.run(() => this.#toggleValue(opened, entry))}>${action}</button>
+      ${remainingMs < Infinity && html`${" "}<span class="soft">expires in ${formatDuration(remainingMs)}</span>`}
+      ${json && renderValue(json)}`;
+  }
 }
 
-/** Render a value as it should be copied. Label text that looks like a number, a boolean or null. */
-function renderValue(value) {
+/** Return the identity of a history entry. Version numbers start again after a key was destroyed. */
+const identify = ({ version, created_ms: createdMs }) => `${version} ${createdMs}`;
+
+/** Render a value as it should be copied. Label text that looks like JSON, such as a number. */
+function renderValue(json) {
+  const value = JSON.parse(json);
   const isText = typeof value === "string" && value.trim() !== ""; // Blank text needs its quotes.
-  return html`<pre>${isText ? value : JSON.stringify(value, null, 2)}</pre>
-    ${isText && /^(true|false|null|-?[\d.]+)$/.test(value) && html`<span class="soft">Stored as text</span>`}`;
-}
-
-function expiry({ expires_ms: at }) {
-  return at && html` <span class="soft">expires in ${formatDuration(at - Date.now())}</span>`;
+  return html`<pre>${isText ? value : formatJson(json)}</pre>
+    ${isText && isJson(value) && html`<span class="soft">Stored as text</span>`}`;
 }
 
 function unreadableReason({ destroyed, deleted_ms: deleted }) {

@@ -1,6 +1,6 @@
 // The permissions section: the rules of each role, and the list of tokens.
 
-import { MAX_ROWS, formatNumber, formatTimestamp, html, redraw } from "./kit.js";
+import { MAX_ROWS, formatNumber, formatTimestamp, html, ignoreLostConnection, redraw } from "./kit.js";
 
 const VERBS = ["read", "write", "delete", "destroy", "list", "audit", "admin"];
 const PERMISSION_ACTIONS = new Set([
@@ -9,22 +9,22 @@ const PERMISSION_ACTIONS = new Set([
 ]);
 
 export class Permissions {
-  #live;
+  #session;
   #me = null;
   #roles = null; // Maps a role to its rules.
   #tokens = null; // The first page of tokens.
   #total = 0;
 
-  constructor(live) {
-    this.#live = live;
+  constructor(session) {
+    this.#session = session;
   }
 
   async load(me = this.#me) {
     this.#me = me;
     const { policies, tokens } = me.may_see;
     const [policyResponse, tokenResponse] = await Promise.all([
-      policies ? this.#live.request("policies") : null,
-      tokens ? this.#live.request(`tokens?limit=${MAX_ROWS}`) : null,
+      policies ? this.#session.request("policies") : null,
+      tokens ? this.#session.request(`tokens?limit=${MAX_ROWS}`) : null,
     ]);
     this.#roles = policyResponse?.roles;
     this.#tokens = tokenResponse?.tokens;
@@ -34,10 +34,10 @@ export class Permissions {
 
   /** Reload if any of these audit entries reports a change of policies or tokens. */
   onAuditEntries(lines) {
-    if (lines.some(({ action, outcome }) => PERMISSION_ACTIONS.has(action.replace(/^vault\//, "")) && outcome === "allowed")) this.load().catch(() => {});
+    if (lines.some(({ action, outcome }) => PERMISSION_ACTIONS.has(action.replace(/^vault\//, "")) && outcome === "allowed")) ignoreLostConnection(this.load());
   }
 
-  draw({ name, roles, expires_ms: expires }) {
+  draw({ name, roles, expires_ms: expires, may_see: maySee }) {
     const ownRoles = new Set(roles);
     return html`
       <section aria-labelledby="permissions">
@@ -50,6 +50,7 @@ export class Permissions {
             </table></div>
             <p class="more">Access is denied by default. The rule with the most specific pattern decides.</p>`
           : html`<p class="empty">This token may not see the policies.</p>`}
+        ${!maySee.tokens && html`<p class="soft">This token may not list the other tokens.</p>`}
         ${this.#tokens?.length > 0 && html`
           <h3>Tokens</h3>
           <div class="scroll"><table aria-label="Tokens">

@@ -16,7 +16,7 @@ const LANE_OFFSET = 9; // Keeps messages in opposite directions apart.
 const LOG_COLUMNS = { wide: 12, narrow: 6 };
 const TERM_COLORS = 8;
 
-/** The Raft section. `ids` lists the cluster's nodes, `live` is the dashboard's connection, and `isCut` tests a link. */
+/** The Raft section. `ids` lists the cluster's nodes, `session` sends the requests, and `isCut` tests a link. */
 export class RaftDiagram extends Component {
   #reports = new Map(); // By node ID: the last response of GET /raft, and `at`, the time at which it arrived.
   #pollingIds = new Set();
@@ -37,11 +37,11 @@ export class RaftDiagram extends Component {
 
   /** Reload one node's state. Each node is polled separately, so that a frozen node does not delay the others. */
   async #poll(id) {
-    if (this.#pollingIds.has(id) || this.props.live.state !== "live") return;
+    if (this.#pollingIds.has(id) || this.props.session.state !== "live") return;
     this.#pollingIds.add(id);
     let delayMs = POLL_INTERVAL_MS;
     try {
-      const report = await this.props.live.request(`raft?node=${encodeURIComponent(id)}`);
+      const report = await this.props.session.request(`raft?node=${encodeURIComponent(id)}`);
       this.#reports.set(id, { ...report, at: performance.now() });
     } catch {
       delayMs = RETRY_DELAY_MS; // The node is drawn as unreachable once its last report is old.
