@@ -26,7 +26,7 @@ import sys
 import time
 import urllib.error
 import urllib.request
-from collections.abc import Callable
+from collections.abc import Callable, Collection
 from dataclasses import asdict, dataclass
 from pathlib import Path
 
@@ -129,8 +129,34 @@ def _spawn(
     return node, process
 
 
+def _first_port(service: Service, services: Collection[Service], base_port: int) -> int:
+    """Return the first HTTP port of a service that is started as one of `services`."""
+    return base_port + (service.port_offset if len(services) > 1 else 0)
+
+
+def _suggest_other_ports(plan: dict[Service, Conditions], shell: Shell) -> str:
+    """Return the command that starts the same clusters on free ports."""
+    arguments = [service.name for service in plan] if len(plan) == 1 else []
+    if any(conditions.classroom for conditions in plan.values()):
+        arguments.append(shell.switch("classroom"))
+    for base_port in range(18000, 60000, 10000):
+        first_ports = {service: _first_port(service, plan, base_port) for service in plan}
+        if not any(
+            describe_conflict(port)
+            for service, first_port in first_ports.items()
+            for spec in service.nodes(first_port, service.data_dir(first_port))
+            for port in spec.ports
+        ):
+            command = shell.script("start", *arguments)
+            return shell.with_variable("PORT_BASE", str(base_port), command)
+    return "set PORT_BASE"
+
+
 def _check_ports(
-    to_start: list[tuple[Service, layouts.NodeSpec]], running: list[RunningNode], shell: Shell
+    to_start: list[tuple[Service, layouts.NodeSpec]],
+    running: list[RunningNode],
+    plan: dict[Service, Conditions],
+    shell: Shell,
 ) -> None:
     """Raise ScriptError with a list of all conflicts if any required port is unavailable."""
     conflicts = []
@@ -143,11 +169,10 @@ def _check_ports(
                 conflict = f"is in use by the {owner.service} node {owner.name} of this checkout"
             conflicts.append(f"  port {port} (for {service.name} {spec.name}) {conflict}")
     if conflicts:
-        start_elsewhere = shell.with_variable("PORT_BASE", "18000", shell.script("start"))
         raise ScriptError(
             "\n".join(["nothing was started, because these ports are unavailable:", *conflicts])
             + f"\nFree the ports ({shell.script('stop')} stops this checkout's nodes),"
-            f" or use different ones: {start_elsewhere}"
+            f" or use different ones: {_suggest_other_ports(plan, shell)}"
         )
 
 
@@ -242,7 +267,7 @@ def start(services: list[Service], shell: Shell, classroom: bool = False) -> Non
             conditions = read_conditions(service) or Conditions(nodes[0].base)
         else:
             proxies.clear(service)
-            conditions = Conditions(base_port + (service.port_offset if len(services) > 1 else 0))
+            conditions = Conditions(_first_port(service, services, base_port))
         if classroom and not conditions.classroom:
             if nodes:
                 echo(f"Restarting the {service.name} nodes in slow motion. Their data is kept.")
@@ -289,7 +314,7 @@ def launch(plan: dict[Service, Conditions], shell: Shell, only_node: str = "") -
         if not service.main_file.exists():
             main_file = service.main_file.relative_to(ROOT)
             raise ScriptError(f"{main_file} is missing. Use a complete checkout of the repository.")
-    _check_ports(to_start, all_running, shell)
+    _check_ports(to_start, all_running, plan, shell)
     children: dict[int, subprocess.Popen[bytes]] = {}
     new_nodes: list[RunningNode] = []
     try:

@@ -1,6 +1,7 @@
 """Tests of the PowerShell scripts and of the manuals' PowerShell examples, run with pwsh."""
 
 import json
+import re
 import shutil
 import subprocess
 import sys
@@ -102,7 +103,7 @@ def test_scripts_follow_powershell_conventions(sandbox: Sandbox) -> None:
     assert "in slow motion" in start["output"]
     assert "nodeB is delayed by 250 ms. Undo: ./scripts/break.ps1" in results["slow"]["output"]
     assert results["port conflict"]["code"] == 1
-    assert "$env:PORT_BASE = 18000; ./scripts/start.ps1" in session.stderr
+    assert re.search(r"\$env:PORT_BASE = \d8000; \./scripts/start\.ps1 \w+", session.stderr)
     assert results["stop"]["code"] == 0
     assert "stopped nodeA, nodeB, nodeC" in results["stop"]["output"]
     assert results["failed start"]["code"] == 1

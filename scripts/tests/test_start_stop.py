@@ -3,6 +3,7 @@
 import errno
 import json
 import os
+import re
 import shutil
 import signal
 import socket
@@ -126,6 +127,17 @@ def test_port_conflict_names_the_process_and_starts_nothing(sandbox: Sandbox) ->
         assert f"pid {os.getpid()}" in result.stderr
     assert sandbox.pids("lock") == {}
     assert "Traceback" not in result.stderr
+
+
+def test_port_conflict_suggests_free_ports_for_the_same_service(sandbox: Sandbox) -> None:
+    def suggest(port_base):
+        result = sandbox.run("start.sh", "queue", PORT_BASE=str(port_base))
+        return int(re.search(r"PORT_BASE=(\d+) \./scripts/start\.sh queue$", result.stderr)[1])
+
+    with occupy_port(sandbox.port_base):
+        first = suggest(sandbox.port_base)
+        with occupy_port(first + 1):
+            assert suggest(first) != first
 
 
 def test_raft_ports_move_if_in_use_and_are_remembered(sandbox: Sandbox) -> None:
