@@ -122,6 +122,8 @@ def _build_operation(
             "required": not route.body_is_optional,
             "content": {"application/json": content},
         }
+    elif route.body_is_raw:
+        operation["requestBody"] = {"content": {"application/octet-stream": {}}}
     return operation
 
 

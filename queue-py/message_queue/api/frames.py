@@ -74,6 +74,15 @@ same as for a single ack. If some messages have since been delivered again, the 
 A subscription continues when the queue's owner changes. Messages that were delivered before a
 connection closed stay leased, and the client can settle them on any other connection.
 
+**TRY** cannot open a WebSocket, so it gets 426. On a node without tokens, run this in the browser's
+console instead:
+
+```js
+const socket = new WebSocket("stream");
+socket.onmessage = (event) => console.log(event.data);
+socket.onopen = () => socket.send('{"op": "produce", "cid": 1, "queue": "jobs", "body": "hi"}');
+```
+
 While a node cannot reach a queue's owner, the queue's subscriptions receive
 `{"subscription", "status", "body"}` with the error. Deliveries resume automatically, but another
 node may be able to serve them sooner.

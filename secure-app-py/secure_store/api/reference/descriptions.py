@@ -2,7 +2,8 @@
 
 OVERVIEW = """\
 A replicated key-value store for secrets. To send requests from this page, first enter a token under
-**Authentication**. Requests change the store's real data.
+**Authentication**. Requests change the store's real data. For the development certificate, add
+`-k` to the curl commands.
 
 **Choosing a node.** The replica serves reads while it is known to have every acknowledged write. It
 responds to a write with 421, whose `primary` field contains the primary's URL. These request
