@@ -151,7 +151,7 @@ _DESCRIPTIONS = {
     "otherwise 0. The retries of a grouped message count as one job. Time in a prefetch buffer "
     "does not count. A failover can reset it",
     "copies_dropped": "messages of a topic that never reached a subscribed queue. After a purge or "
-    "an unsubscribe, this includes pending messages that the filter would have skipped",
+    "an unsubscribe, this can include pending messages that the filter would have skipped",
 }
 _LABELS = {
     "replication": ("event",),

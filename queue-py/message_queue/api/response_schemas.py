@@ -287,6 +287,9 @@ class QueueStats(Struct, forbid_unknown_fields=True):
         epoch: A number that increases with each new owner. Example: 1024
         redrive: For a dead-letter queue, the latest redrive that its current owner has worked on.
             Listings omit this field.
+        pending: The number of copies that topics keep for the queue, for example because it is
+            full. It is null while one of those topics is unavailable. Listings omit this field.
+            Example: 0
     """
 
     queue: str
@@ -304,6 +307,7 @@ class QueueStats(Struct, forbid_unknown_fields=True):
     replicas: list[str]
     epoch: Size
     redrive: RedriveStats | None = None
+    pending: Size | None = None
     acked: Size = 0
     failed: Size = 0
     consumers: Size = 0
@@ -332,7 +336,8 @@ class Purged(Struct, forbid_unknown_fields=True):
     Attributes:
         status: The result of the request.
         queue: The name of the queue. Example: "jobs"
-        messages: The number of messages that were removed. Example: 12
+        messages: The number of messages that were removed, including the pending copies that topics
+            kept for the queue. Example: 12
     """
 
     status: Literal["purged", "deleted"]
@@ -392,8 +397,8 @@ class TopicSubscription(Struct, forbid_unknown_fields=True):
         must_exist: Whether copies are dropped if the queue was deleted, as they are for an SNS
             subscription. Otherwise the queue is created again.
         attributes: Further attributes that were set through the SNS API. Example: {}
-        pending: The number of published messages that have not been examined for this queue yet,
-            for example because it is full. Example: 0
+        pending: The number of published messages that have not reached this queue yet, for example
+            because it is full. Example: 0
     """
 
     queue: str
@@ -412,11 +417,16 @@ class Topic(Struct, forbid_unknown_fields=True):
         attributes: The attributes and tags that were set through the SNS API. Example:
             {"DisplayName": "Events"}
         subscriptions: The subscriptions, one for each queue.
+        hidden_subscriptions: The number of further subscriptions, whose queues the token may not
+            use. It is absent if there are none. Example: 1
+        hidden_pending: The sum of `pending` over those subscriptions. Example: 0
     """
 
     topic: str
     attributes: dict[str, str]
     subscriptions: list[TopicSubscription]
+    hidden_subscriptions: Size = 0
+    hidden_pending: Size = 0
 
 
 class TopicList(Struct, forbid_unknown_fields=True):
@@ -439,10 +449,12 @@ class DeletedTopic(Struct, forbid_unknown_fields=True):
     Attributes:
         status: The result of the request.
         topic: The name of the topic. Example: "events"
+        messages: The number of pending copies that were discarded. Example: 0
     """
 
     status: Literal["deleted"]
     topic: str
+    messages: Size = 0
 
 
 class SubscriptionChange(Struct, forbid_unknown_fields=True):
@@ -452,11 +464,13 @@ class SubscriptionChange(Struct, forbid_unknown_fields=True):
         status: The result of the request.
         topic: The name of the topic. Example: "events"
         queue: The name of the queue. Example: "jobs"
+        messages: For a removal, the number of pending copies that were discarded. Example: 0
     """
 
     status: Literal["subscribed", "unsubscribed"]
     topic: str
     queue: str
+    messages: Size = 0
 
 
 class RingChange(Struct, forbid_unknown_fields=True):

@@ -29,12 +29,12 @@ from message_queue.core.delivery.results import (
     QueueFull,
     Rejection,
     Result,
-    SubscriptionChanged,
+    Subscribed,
     TooManySubscriptions,
-    TopicDeleted,
     TopicDescription,
     Transferred,
     TransferSkipped,
+    Unsubscribed,
 )
 from message_queue.core.ids import lsn_to_wire, message_id
 from message_queue.core.operations import AckStatuses, Extend, Nack, Response, SettledRuns
@@ -114,11 +114,12 @@ def render(result: Result) -> Response:
             return _render_ok(status=status, queue=queue, messages=messages)
         case TopicDescription():
             return _render_ok(**format_topic(result))
-        case TopicDeleted(topic):
-            return _render_ok(status="deleted", topic=topic)
-        case SubscriptionChanged(topic, queue, is_subscribed):
-            status = "subscribed" if is_subscribed else "unsubscribed"
-            return _render_ok(status=status, topic=topic, queue=queue)
+        case Subscribed(topic, queue):
+            return _render_ok(status="subscribed", topic=topic, queue=queue)
+        case Unsubscribed(topic, queue, messages):
+            if queue is None:
+                return _render_ok(status="deleted", topic=topic, messages=messages)
+            return _render_ok(status="unsubscribed", topic=topic, queue=queue, messages=messages)
         case _:
             return _render_rejection(result)
 

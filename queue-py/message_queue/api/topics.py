@@ -129,9 +129,14 @@ def check_filter(document: dict[str, Any] | None) -> dict[str, Any] | None:
 
 
 def hide_subscriptions(topic: dict[str, Any], scope: Scope) -> dict[str, Any]:
-    """Return a topic's description with only the subscriptions of queues in `scope`."""
+    """Return a topic's description with only the subscriptions of queues in `scope`.
+
+    The others are counted, because deleting the topic removes them too.
+    """
     visible = [item for item in topic["subscriptions"] if scope.covers(item["queue"])]
-    return {**topic, "subscriptions": visible}
+    hidden = [item["pending"] for item in topic["subscriptions"] if not scope.covers(item["queue"])]
+    counts = {"hidden_subscriptions": len(hidden), "hidden_pending": sum(hidden)} if hidden else {}
+    return {**topic, "subscriptions": visible, **counts}
 
 
 def topic_routes(handlers: TopicHandlers) -> tuple[Route, ...]:
@@ -192,8 +197,9 @@ def topic_routes(handlers: TopicHandlers) -> tuple[Route, ...]:
             response_types=(Topic,),
             responses={200: "OK", 400: "Invalid request", 404: "No such topic", 503: "No quorum"},
             description="Includes the number of messages that have not reached each queue yet. "
-            "That number, which is also the metric `queue_pending`, includes the messages that "
-            "the queue's filter will skip.",
+            "That number is also the metric `queue_pending`. It can include messages that the "
+            "queue's filter will skip, if the topic's owner has changed or if the pending "
+            "messages alternate with skipped ones more than 100 times.",
             path_params=_TOPIC_PARAMETER,
         ),
         Route(
@@ -261,8 +267,8 @@ def topic_routes(handlers: TopicHandlers) -> tuple[Route, ...]:
             query=RouteQuery,
             response_types=(SubscriptionChange,),
             responses=ROUTED_STATUSES,
-            description="The queue keeps the messages that it has received. Repeating the "
-            "request is safe.",
+            description="Discards the messages that have not reached the queue yet. The queue "
+            "keeps those that it has received. Repeating the request is safe.",
             path_params=_SUBSCRIPTION_PARAMETERS,
         ),
     )

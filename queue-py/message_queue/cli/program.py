@@ -81,6 +81,11 @@ def confirm(question: str, yes: bool) -> None:
         click.confirm(question, abort=True, err=True)
 
 
+def print_removal(row: Mapping[str, object], as_json: bool) -> None:
+    """Print the result of a destructive action."""
+    terminal.print_table(list(row), [row], always_json=as_json)
+
+
 def to_json_line(value: object) -> str:
     """Format a value as one line of JSON, even if it contains `Raw` JSON with line breaks.
 

@@ -17,6 +17,7 @@ from message_queue.cli.program import (
     find_visible_queue,
     main,
     print_list,
+    print_removal,
     to_json_line,
     yes_option,
 )
@@ -230,9 +231,15 @@ def _check_id(
         raise click.BadParameter(str(error)) from None
 
 
-def _print_removal(status: str, queue: str, count: int, as_json: bool) -> None:
-    row = {"status": status, "queue": queue, "messages": count}
-    terminal.print_table(("queue", "status", "messages"), [row], always_json=as_json)
+def _describe_content(info: QueueInfo) -> str:
+    """Describe everything that a purge or a deletion removes, as the dashboard does."""
+    pending = info.raw.get("pending")
+    total = f"at least {info.messages:,}" if pending is None else f"{info.messages + pending:,}"
+    copies = "an unknown number" if pending is None else f"{pending:,}"
+    return (
+        f"{total} in total: {info.ready:,} ready, {info.in_flight:,} in flight, "
+        f"{info.delayed:,} delayed and {copies} pending in topics"
+    )
 
 
 @main.command(short_help="Remove all messages of a queue, or one.")
@@ -256,15 +263,20 @@ def purge(
     message_id: str | UnsetType,
     queue: str,
 ) -> None:
-    """Remove all messages of QUEUE, including delayed and leased ones, and print their number.
+    """Remove all messages of QUEUE, and print their number.
+
+    This includes delayed and leased messages, and the pending copies that topics keep for QUEUE.
+    Its dead letters remain.
 
     With --id, the command fails if a consumer holds that message.
     """
-    _require_queue(url, token, queue)
-    subject = "all messages" if message_id is UNSET else f"message {message_id}"
-    confirm(f"Remove {subject} of {terminal.escape(queue)}?", yes)
+    content, name = _describe_content(_require_queue(url, token, queue)), terminal.escape(queue)
+    if message_id is UNSET:
+        confirm(f"Remove all messages of {name} ({content})?", yes)
+    else:
+        confirm(f"Remove message {message_id} of {name}?", yes)
     count = administer(url, token, lambda client: client.purge(queue, message_id), PURGE_WAIT_S)
-    _print_removal("purged", queue, count, as_json)
+    print_removal({"queue": queue, "status": "purged", "messages": count}, as_json)
 
 
 @main.command(short_help="Delete a queue with its messages.")
@@ -275,12 +287,13 @@ def purge(
 def delete(url: tuple[str, ...], token: Token | None, as_json: bool, yes: bool, queue: str) -> None:
     """Delete QUEUE with its messages and settings, and print the number of messages.
 
-    Its dead-letter queue and its subscriptions to topics remain.
+    This includes the pending copies that topics keep for QUEUE. Its dead-letter queue and its
+    subscriptions to topics remain.
     """
-    _require_queue(url, token, queue)
-    confirm(f"Delete {terminal.escape(queue)} with all its messages?", yes)
+    content = _describe_content(_require_queue(url, token, queue))
+    confirm(f"Delete {terminal.escape(queue)} with all its messages ({content})?", yes)
     count = administer(url, token, lambda client: client.delete_queue(queue), PURGE_WAIT_S)
-    _print_removal("deleted", queue, count, as_json)
+    print_removal({"queue": queue, "status": "deleted", "messages": count}, as_json)
 
 
 @main.command(short_help="Move dead letters back to their queue.")

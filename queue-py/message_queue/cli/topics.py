@@ -11,8 +11,10 @@ from message_queue.cli.program import (
     connection_options,
     main,
     print_list,
+    print_removal,
     yes_option,
 )
+from message_queue.client.administration import describe_topic
 from message_queue.vendor.nodekit.cli import commands, terminal
 from message_queue.vendor.nodekit.client.credentials import Token
 from message_queue.vendor.nodekit.formats.strict_json import check_unique_keys
@@ -51,13 +53,23 @@ def create_topic(url: tuple[str, ...], token: Token | None, topic: str) -> None:
 
 @main.command("delete-topic", short_help="Delete a topic with its subscriptions.")
 @connection_options
+@commands.as_json
 @yes_option
 @click.argument("topic")
-def delete_topic(url: tuple[str, ...], token: Token | None, yes: bool, topic: str) -> None:
-    """Delete TOPIC with its subscriptions and their pending messages. The queues remain."""
-    administer(url, token, lambda client: client.subscriptions(topic))  # Report a mistyped name.
-    confirm(f"Delete {terminal.escape(topic)} with all its subscriptions?", yes)
-    administer(url, token, lambda client: client.delete_topic(topic))
+def delete_topic(
+    url: tuple[str, ...], token: Token | None, as_json: bool, yes: bool, topic: str
+) -> None:
+    """Delete TOPIC with its subscriptions, and print the number of pending messages that are lost.
+
+    The queues keep the messages that they have received.
+    """
+    info = administer(url, token, lambda client: describe_topic(client, topic))
+    subscriptions = len(info.pending) + info.raw.get("hidden_subscriptions", 0)
+    pending = sum(info.pending.values()) + info.raw.get("hidden_pending", 0)
+    content = f"its subscriptions ({subscriptions:,}) and their pending messages ({pending:,})"
+    confirm(f"Delete {terminal.escape(topic)} with {content}?", yes)
+    count = administer(url, token, lambda client: client.delete_topic(topic))
+    print_removal({"topic": topic, "status": "deleted", "messages": count}, as_json)
 
 
 @main.command(short_help="Subscribe a queue to a topic.")
@@ -131,10 +143,23 @@ def _parse_filter(filters: tuple[str, ...]) -> Any:
 
 @main.command(short_help="Unsubscribe a queue from a topic.")
 @connection_options
+@commands.as_json
+@yes_option
 @click.argument("topic")
 @click.argument("queue")
-def unsubscribe(url: tuple[str, ...], token: Token | None, topic: str, queue: str) -> None:
-    """Remove the subscription of QUEUE to TOPIC. The queue keeps the messages that it has."""
-    if queue not in administer(url, token, lambda client: client.subscriptions(topic)):
+def unsubscribe(
+    url: tuple[str, ...], token: Token | None, as_json: bool, yes: bool, topic: str, queue: str
+) -> None:
+    """Unsubscribe QUEUE from TOPIC, and print the number of pending messages that are lost.
+
+    The queue keeps the messages that it has received. The command prompts only if some are pending.
+    """
+    pending = administer(url, token, lambda client: describe_topic(client, topic)).pending
+    if queue not in pending:
         commands.fail(f"{queue} is not subscribed to {topic}", 1)
-    administer(url, token, lambda client: client.unsubscribe(topic, queue))
+    if pending[queue]:
+        action = terminal.escape(f"Unsubscribe {queue} from {topic}")
+        confirm(f"{action} and discard its pending messages ({pending[queue]:,})?", yes)
+    count = administer(url, token, lambda client: client.unsubscribe(topic, queue))
+    row = {"topic": topic, "queue": queue, "status": "unsubscribed", "messages": count}
+    print_removal(row, as_json)

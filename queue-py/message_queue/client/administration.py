@@ -220,7 +220,7 @@ class Administration(ABC):
                 a missing ID cannot purge the whole queue.
 
         Returns:
-            The number of messages that were removed.
+            The number of messages that were removed, including those copies.
 
         Raises:
             Refused: The queue has no message with this ID (404), or a consumer holds it (409).
@@ -244,7 +244,7 @@ class Administration(ABC):
             queue: Name of the queue.
 
         Returns:
-            The number of messages that were removed.
+            The number of messages that were removed, including the copies that topics kept for it.
         """
         return int((await self._call("DELETE", _queue_path(queue)))["messages"])
 
@@ -350,7 +350,7 @@ class Administration(ABC):
         """
         await self._call("PUT", _topic_path(topic))
 
-    async def delete_topic(self, topic: str) -> None:
+    async def delete_topic(self, topic: str) -> int | None:
         """Delete a topic with its subscriptions, if it exists. This needs the `admin` permission.
 
         The queues keep the messages that they have already received.
@@ -358,12 +358,15 @@ class Administration(ABC):
         Args:
             topic: Name of the topic.
 
+        Returns:
+            The number of pending copies that were discarded, or None if the owner runs 0.8.0.
+
         Raises:
             OutcomeUnknown: The request may have taken effect, or may still run after later calls.
                 The same holds for a canceled call, which logs a warning.
             QueueError: The request failed for another reason, and had no effect.
         """
-        await self._call("DELETE", _topic_path(topic))
+        return (await self._call("DELETE", _topic_path(topic))).get("messages")
 
     async def subscribe(
         self, topic: str, queue: str, *, filter: Mapping[str, Any] | None = None
@@ -388,19 +391,22 @@ class Administration(ABC):
         body = encode({"filter": encode_argument(filter, "filter")})
         await self._call("PUT", _subscription_path(topic, queue), body)
 
-    async def unsubscribe(self, topic: str, queue: str) -> None:
+    async def unsubscribe(self, topic: str, queue: str) -> int | None:
         """Remove a queue's subscription to a topic, if it has one.
 
         Args:
             topic: Name of the topic.
             queue: Name of the queue. It keeps the messages that it has already received.
 
+        Returns:
+            The number of pending copies that were discarded, or None if the owner runs 0.8.0.
+
         Raises:
             OutcomeUnknown: The request may have taken effect, or may still run after later calls.
                 The same holds for a canceled call, which logs a warning.
             QueueError: The request failed for another reason, and had no effect.
         """
-        await self._call("DELETE", _subscription_path(topic, queue))
+        return (await self._call("DELETE", _subscription_path(topic, queue))).get("messages")
 
     async def subscriptions(self, topic: str) -> dict[str, dict[str, Any] | None]:
         """Return the queues that are subscribed to a topic.
@@ -415,8 +421,7 @@ class Administration(ABC):
             Refused: The topic does not exist (404).
             Unavailable: No node could be reached before the timeout.
         """
-        description = await self._call("GET", _topic_path(topic))
-        return TopicInfo._parse(description).subscriptions
+        return (await describe_topic(self, topic)).subscriptions
 
     # --- Requests ---------------------------------------------------------------------------------
 
@@ -477,6 +482,11 @@ async def find_queue(client: Administration, name: str) -> QueueInfo | None:
         if error.status != 404:
             raise
         return None
+
+
+async def describe_topic(client: Administration, name: str) -> TopicInfo:
+    """Return a topic with its subscriptions, or raise `Refused` (404) if it does not exist."""
+    return TopicInfo._parse(await client._call("GET", _topic_path(name)))
 
 
 def check_message_id(text: str) -> str:

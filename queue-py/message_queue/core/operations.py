@@ -187,6 +187,8 @@ class ShowQueue(Struct, frozen=True, array_like=True, tag=6):
     queue: Name
     with_configured: bool = False
     """Whether to add the field `configured`, which is true if the queue's settings are stored."""
+    with_details: bool = False
+    """Whether to add `pending`, for which the leader queries the topics, and `blocking_message`."""
 
 
 class Peek(Struct, frozen=True, array_like=True, tag=7):

@@ -164,7 +164,7 @@ class NodeService:
 
     async def describe_queue(self, queue: str) -> Response:
         """Return a queue's statistics, placement and number of dead letters."""
-        stats_response = await self.execute(ShowQueue(queue))
+        stats_response = await self.execute(ShowQueue(queue, with_details=True))
         if stats_response.status != 200:
             return stats_response
         stats = msgspec.json.decode(stats_response.body, type=dict[str, Any])

@@ -7,6 +7,7 @@ from asyncio.subprocess import PIPE
 from collections.abc import AsyncIterator
 from contextlib import nullcontext
 from pathlib import Path
+from types import SimpleNamespace
 from typing import Any
 
 import msgspec
@@ -14,9 +15,10 @@ import pytest
 import pytest_asyncio
 from click.testing import CliRunner, Result
 
+from message_queue.cli import program
 from message_queue.cli.main import main
 from message_queue.vendor.nodekit.cli import progress
-from queue_support.http_calls import get, produce, put
+from queue_support.http_calls import get, post, produce, put
 from queue_support.nodes import DEADLINE_S, MAIN, queue_cluster
 from testkit.cluster import Cluster, until
 
@@ -101,6 +103,42 @@ async def test_topic_delivers_to_the_queues_whose_filter_matches(cluster: Cluste
     assert [item["filter"] for item in topic["subscriptions"]] == [{"kind": ["a", "b"]}]
     await run(cluster, "delete-topic", "events")
     assert "events" not in (await run(cluster, "topics")).stdout
+
+
+@pytest.fixture
+def terminal(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Make the commands prompt as they do in a terminal."""
+    monkeypatch.setattr(program, "sys", SimpleNamespace(stdin=SimpleNamespace(isatty=lambda: True)))
+
+
+@pytest.mark.usefixtures("terminal")
+@pytest.mark.parametrize(
+    ("command", "prompt", "count"),
+    [
+        ("purge", "7 in total: 2 ready, 0 in flight, 0 delayed and 5 pending", 7),
+        ("delete", "7 in total: 2 ready, 0 in flight, 0 delayed and 5 pending", 7),
+        ("unsubscribe", "pending messages (5)", 5),
+        ("delete-topic", "subscriptions (1) and their pending messages (5)", 5),
+    ],
+)
+async def test_prompt_and_result_count_the_pending_copies(
+    cluster: Cluster, command: str, prompt: str, count: int
+) -> None:
+    name = f"capped-{command}"
+    async with cluster.client(0) as client:
+        await put(client, f"/queues/{name}", {"max_length": 2})
+        await put(client, f"/topics/{name}/subscriptions/{name}", {})
+        await post(client, "/publish", {"topic": name, "messages": [{"body": 1}] * 7})
+
+        async def is_full() -> bool:
+            [item] = (await get(client, f"/topics/{name}")).json["subscriptions"]
+            return bool(item["pending"] == 5)
+
+        await until(is_full)
+    arguments = [command, *[name] * (2 if command == "unsubscribe" else 1)]
+    declined = await run(cluster, *arguments, text="n\n")
+    assert (declined.exit_code, prompt in declined.stderr) == (1, True), declined.output
+    assert (await rows(cluster, *arguments, "--yes"))[0]["messages"] == count
 
 
 NUMBERS = ["19.90", "1e0", "-0", "0.1234567890123456789012", "1e" + "9" * 30, "9" * 300]

@@ -159,7 +159,7 @@ def test_purge_also_discards_pending_copies(tmp_path: Path, is_full_at_first: bo
             await cluster.produce("slow", "a", "b")
         for number in range(10):
             await cluster.call(publish(number))
-        assert (await cluster.call(Purge("slow")))["messages"] == 2
+        assert (await cluster.call(Purge("slow")))["messages"] == (12 if is_full_at_first else 10)
         await cluster.call(publish("after"))
         assert total(cluster, "messages_purged") == 2
         assert total(cluster, "copies_dropped") == (10 if is_full_at_first else 8)

@@ -111,6 +111,8 @@ def test_listings_show_only_permitted_names(cluster: Cluster) -> None:
         assert "bank" in json.dumps(call(cluster, "ops", "GET", path))
         text = json.dumps(call(cluster, "shop", "GET", path))
         assert ("shop-a" in text, "bank" in text) == (True, False), path
+    _, topic = call(cluster, "shop", "GET", "/topics/shop-events")
+    assert (topic["hidden_subscriptions"], topic["hidden_pending"]) == (1, 0)
     _, page = call(cluster, "shop", "GET", "/queues?most=1")
     assert ([row["queue"] for row in page["queues"]], page["next"]) == (["shop-a"], "shop-a")
 

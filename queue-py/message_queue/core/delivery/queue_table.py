@@ -5,10 +5,11 @@ message means creating an entry for it. Messages are identified by their log seq
 The package docstring describes the three representations.
 """
 
+from bisect import bisect_left
 from collections import OrderedDict, deque
 from collections.abc import Collection, Iterable, Iterator
 from itertools import islice
-from operator import attrgetter
+from operator import attrgetter, itemgetter
 
 from message_queue.core.delivery.backlog import SLOT_BYTES, IndexView, WaitingBatches
 from message_queue.core.delivery.in_flight import (
@@ -43,6 +44,7 @@ from message_queue.core.delivery.message import (
 from message_queue.core.delivery.queue_state import QueueState, precedes
 from message_queue.core.delivery.shared_leases import SHARED_LEASE_BYTES, SharedLeases
 from message_queue.core.operations import Ticket
+from message_queue.core.sequence_sets import mask
 
 ENTRY_BYTES = 640
 """The measured memory overhead of an entry, in addition to its body."""
@@ -543,6 +545,17 @@ class QueueTable:
         if queue is None:
             return 0
         return queue.backlog.count - sum(bits.bit_count() for *_, bits in queue.backlog.chunks(lsn))
+
+    def backlog_count_within(self, queue_name: str, spans: list[tuple[int, int]]) -> int:
+        """Return the number of backlog messages in sorted (first, last) spans. O(chunks)."""
+        queue = self.by_name.get(queue_name)
+        count = 0
+        for base, _, bits in queue.backlog.chunks(spans[-1][1]) if queue is not None else ():
+            start = bisect_left(spans, base, key=itemgetter(1))
+            end = bisect_left(spans, base + bits.bit_length(), key=itemgetter(0))
+            for first, last in spans[start:end]:
+                count += (bits & mask(first - base, last - base)).bit_count()
+        return count
 
     def cache_bodies(
         self, queue_name: str, first: int, meta: MessageMeta, bodies: list[bytes]

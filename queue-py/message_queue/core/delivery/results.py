@@ -94,18 +94,21 @@ class TopicDescription(Struct, frozen=True):
     """The (lineage, LSN) of the end of the log, if `ShowTopic.with_end` requested it."""
 
 
-class TopicDeleted(Struct, frozen=True):
-    """A committed deletion of a topic."""
-
-    topic: str
-
-
-class SubscriptionChanged(Struct, frozen=True):
-    """A committed `Subscribe` or `Unsubscribe`."""
+class Subscribed(Struct, frozen=True):
+    """A committed `Subscribe`."""
 
     topic: str
     queue: str
-    is_subscribed: bool
+
+
+class Unsubscribed(Struct):
+    """A committed removal of a subscription, or of a topic with all its subscriptions."""
+
+    topic: str
+    queue: str | None
+    """The queue of the subscription, or None if the topic was deleted."""
+    messages: int = 0
+    """The number of pending copies that were discarded. The commit sets it."""
 
 
 class Transferred(Struct, frozen=True):
@@ -203,8 +206,8 @@ type Result = (
     | Configured
     | Purged
     | TopicDescription
-    | TopicDeleted
-    | SubscriptionChanged
+    | Subscribed
+    | Unsubscribed
     | Transferred
     | TransferSkipped
     | Rejection

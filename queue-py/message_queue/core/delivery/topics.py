@@ -51,10 +51,10 @@ from message_queue.core.delivery.results import (
     Outcome,
     Rejection,
     Result,
-    SubscriptionChanged,
+    Subscribed,
     TooManySubscriptions,
-    TopicDeleted,
     TopicDescription,
+    Unsubscribed,
 )
 from message_queue.core.filter_index import FilterIndex
 from message_queue.core.ids import lsn_from_wire
@@ -311,8 +311,7 @@ class PartitionTopics:
         existing = self.subscriber(op.topic, op.queue)
         since = self._machine.last_lsn if existing is None else existing.since
         value = msgspec.json.encode(_StoredSubscription(op.subscription, since))
-        result = SubscriptionChanged(op.topic, op.queue, is_subscribed=True)
-        self._store(token, result, _key(op.topic, op.queue), value)
+        self._store(token, Subscribed(op.topic, op.queue), _key(op.topic, op.queue), value)
         return None
 
     def _store(self, token: int, result: Result, key: str, value: bytes) -> None:
@@ -322,28 +321,31 @@ class PartitionTopics:
 
     def unsubscribe(self, token: int, op: Unsubscribe) -> None:
         """Remove a subscription, if it exists."""
+        self._remove_subscription(token, op.queue, Unsubscribed(op.topic, op.queue))
+
+    def _remove_subscription(self, token: int, queue: str, result: Unsubscribed) -> None:
+        """Remove a subscription to `result.topic`, and add its pending copies to `result`."""
 
         def remove() -> None:
-            topic = self.by_name.get(op.topic)
-            if topic is not None and (subscriber := topic.subscribers.pop(op.queue, None)):
+            topic = self.by_name.get(result.topic)
+            if topic is not None and (subscriber := topic.subscribers.pop(queue, None)):
                 topic.stop_matching(subscriber)
                 pending = self.pending(topic, subscriber)
                 subscriber.advance(topic.end)
-                self._machine.record_drop(
-                    Drop(DropReason.UNSUBSCRIBED, op.queue, pending, op.topic)
-                )
-                self._machine.changed_topics.add(op.topic)
+                result.messages += pending
+                self._machine.record_drop(Drop(DropReason.UNSUBSCRIBED, queue, pending, topic.name))
+                self._machine.changed_topics.add(topic.name)
 
-        result = SubscriptionChanged(op.topic, op.queue, is_subscribed=False)
-        draft = SetDraft(_key(op.topic, op.queue), b"")
+        draft = SetDraft(_key(result.topic, queue), b"")
         self._machine.change_setting(token, result, draft, on_commit=remove)
 
     def delete(self, token: int, op: DeleteTopic) -> None:
         """Remove a topic with its subscriptions, its log and its dedupe IDs."""
         machine = self._machine
         topic = self.by_name.get(op.topic) or Topic(op.topic)
+        result = Unsubscribed(op.topic, None)
         for queue in topic.subscribers:
-            self.unsubscribe(0, Unsubscribe(op.topic, queue))
+            self._remove_subscription(0, queue, result)
 
         def remove() -> None:
             # A concurrent request may have added a subscription, which keeps the topic alive.
@@ -354,14 +356,13 @@ class PartitionTopics:
                 machine.store_note(0, PROGRESS_PREFIX + op.topic, b"")
             machine.purge(0, Purge(TOPIC_LOG_PREFIX + op.topic, delete=True), 0)
 
-        result = TopicDeleted(op.topic)
         machine.change_setting(token, result, SetDraft(_key(op.topic), b""), on_commit=remove)
 
     def store_progress(self, topic: Topic) -> None:
         """Store the subscribers' positions if they have changed and a subscriber lags."""
         if not any(subscriber.is_stalled for subscriber in topic.lagging):
             last = min(topic.lagging, key=topic.position, default=None)
-            if last is None or self.pending(topic, last) <= MAX_BATCH:
+            if last is None or self._count_after(topic, topic.position(last)) <= MAX_BATCH:
                 return
         progress = {queue: topic.position(item) for queue, item in topic.subscribers.items()}
         if len(set(progress.values())) > 1 and progress != topic.progress:
@@ -450,12 +451,19 @@ class PartitionTopics:
         return description
 
     def pending(self, topic: Topic, subscriber: Subscriber, after: int = 0) -> int:
-        """Return the length of the log after a subscriber's position, whatever its filter skips."""
-        if not subscriber.spans:
+        """Return the number of entries after the LSN `after` that a subscriber must still read.
+
+        This includes entries for other queues if `spans` does, as after a change of leader.
+        """
+        spans = [(max(first, after + 1), last) for first, last in subscriber.spans if last > after]
+        if not spans:
             return 0
-        return self._machine.queues.table.backlog_count_after(
-            TOPIC_LOG_PREFIX + topic.name, max(topic.position(subscriber), after)
-        )
+        if spans[0][1] == topic.end:  # This count need not read the rest of a long log.
+            return self._count_after(topic, spans[0][0] - 1)
+        return self._machine.queues.table.backlog_count_within(TOPIC_LOG_PREFIX + topic.name, spans)
+
+    def _count_after(self, topic: Topic, lsn: int) -> int:
+        return self._machine.queues.table.backlog_count_after(TOPIC_LOG_PREFIX + topic.name, lsn)
 
     def describe(
         self, topic: Topic, after: int = 0, queues: Sequence[str] | None = None

@@ -246,7 +246,10 @@ class PartitionLeader:
             node.spawn(reply_when_done(partial(self._run_async_operation, op), done))
             return None
         elif isinstance(op, ShowQueue):
-            done(self._show_queue(op))
+            if op.with_details and self.inbox.topics_of(op.queue):
+                node.spawn(reply_when_done(partial(self._show_subscribed_queue, op), done))
+            else:
+                done(self._show_queue(op))
             return None
         elif isinstance(op, Purge):
             purge = partial(self._purger.run, op, partial(self._begin_other, op=op))
@@ -718,7 +721,11 @@ class PartitionLeader:
 
     # --- Statistics -------------------------------------------------------------------------------
 
-    def _show_queue(self, op: ShowQueue) -> Response:
+    async def _show_subscribed_queue(self, op: ShowQueue) -> Response | None:
+        pending = await self._purger.count_pending(op.queue)
+        return None if self.ended else self._show_queue(op, pending)
+
+    def _show_queue(self, op: ShowQueue, pending: int | None = 0) -> Response:
         queue = op.queue
         if not self.machine.queues.table.exists(queue):
             settings = self.machine.queues.table.settings(queue)
@@ -728,4 +735,6 @@ class PartitionLeader:
             stats = self.inspector.counts(queue) | {"configured": configured}
         else:
             stats = self.inspector.stats(queue) | self.mover.redrive_stats(queue)
+        if op.with_details:
+            stats["pending"] = pending
         return Response(200, msgspec.json.encode(stats))

@@ -1,4 +1,4 @@
-"""The first step of purging or deleting a queue, which discards its pending copies.
+"""The pending copies of a queue, which a purge or a deletion discards first.
 
 Only the topics know their subscriptions, so the queue's leader lists the topics first. It then
 advances the queue's position in each of them to the end of the topic's log. A cutoff by time could
@@ -12,9 +12,10 @@ or deletion in the partition removes the position.
 import asyncio
 from collections.abc import Awaitable, Callable
 from functools import partial
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, Any, Final
 
 import msgspec
+from msgspec.structs import replace
 
 from message_queue.api.responses import render_optional
 from message_queue.core.delivery.inbox import TopicInbox
@@ -27,6 +28,8 @@ if TYPE_CHECKING:
 
 type Commit = Callable[[Callable[[int], Response | None]], Awaitable[Response | None]]
 """A function that starts a change with a new token, and waits for its response."""
+COUNT_TIMEOUT_S: Final = 0.5
+"""How long a queue's statistics wait for the topics, so that an outage only omits their count."""
 
 
 class Purger:
@@ -36,6 +39,22 @@ class Purger:
         self._node = node
         self._inbox = inbox
         self._commit = commit
+
+    async def count_pending(self, queue: str) -> int | None:
+        """Return the number of copies that a purge would discard, or None if a topic is down.
+
+        This queries only the topics that have offered the queue a copy, so it costs nothing for a
+        queue without subscriptions. A topic repeats a rejected offer at least once a second.
+        """
+        shows = [self._show(queue, topic) for topic in sorted(self._inbox.topics_of(queue))]
+        try:
+            async with asyncio.timeout(COUNT_TIMEOUT_S):
+                responses = await asyncio.gather(*map(self._node.execute, shows))
+        except TimeoutError:
+            return None
+        if any(response.status not in (200, 404) for response in responses):
+            return None
+        return sum(_pending(queue, msgspec.json.decode(response.body)) for response in responses)
 
     async def run(self, op: Purge, purge: Callable[[int], Response | None]) -> Response | None:
         """Discard a queue's pending copies, and then commit `purge` for the queue itself."""
@@ -54,9 +73,11 @@ class Purger:
             # An unavailable partition fails only the purges of queues that are known to use it.
             topics |= self._inbox.topics_of(op.queue) - listing.keys()
         skips = [self._skip_pending(op.queue, topic) for topic in sorted(topics)]
+        discarded = 0
         for response in await asyncio.gather(*skips):
             if response is None or response.status not in (200, 404):
                 return response
+            discarded += response.messages
 
         def finish(token: int) -> Response | None:
             for (queue, topic), position in orphans.items():
@@ -64,19 +85,32 @@ class Purger:
                     self._inbox.forget(queue, topic, position)
             return purge(token)
 
-        return await self._commit(finish)
+        response = await self._commit(finish)
+        if response is None or response.status != 200:
+            return response
+        result = msgspec.json.decode(response.body)
+        result["messages"] += discarded
+        return Response(200, msgspec.json.encode(result))
+
+    def _show(self, queue: str, topic: str) -> ShowTopic:
+        """Return the operation that counts a topic's copies after the queue's own position."""
+        lineage, lsn = self._inbox.position(queue, topic) or (0, 0)
+        return ShowTopic(topic, with_end=True, after=(lineage, lsn_to_wire(lsn)), queues=(queue,))
 
     async def _skip_pending(self, queue: str, topic: str) -> Response | None:
-        lineage, lsn = self._inbox.position(queue, topic) or (0, 0)
-        show = ShowTopic(topic, with_end=True, after=(lineage, lsn_to_wire(lsn)), queues=(queue,))
-        response = await self._node.execute(show)
+        """Discard a topic's pending copies. The response's `messages` is their number."""
+        response = await self._node.execute(self._show(queue, topic))
         if response.status != 200:
             return response
         description = msgspec.json.decode(response.body)
-        pending = {item["queue"]: item["pending"] for item in description["subscriptions"]}
-        end = tuple(description["end"])
-        return await self._commit(
-            lambda token: render_optional(
-                self._inbox.skip(token, queue, topic, end, pending.get(queue, 0))
-            )
+        pending, end = _pending(queue, description), tuple(description["end"])
+        skipped = await self._commit(
+            lambda token: render_optional(self._inbox.skip(token, queue, topic, end, pending))
         )
+        return skipped and replace(skipped, messages=pending)
+
+
+def _pending(queue: str, description: dict[str, Any]) -> int:
+    """Return a queue's pending copies in the response to a `ShowTopic`, which may be a 404."""
+    subscriptions = description.get("subscriptions", ())
+    return sum(item["pending"] for item in subscriptions if item["queue"] == queue)
