@@ -242,6 +242,8 @@ def topic_routes(handlers: TopicHandlers) -> tuple[Route, ...]:
             description="The queue receives a copy of each later message that matches the "
             "filter. The topic and the queue are created if necessary. The queue then exists "
             "until it is deleted, even while it is empty. A topic can have 1,000 subscriptions.\n\n"
+            "The request replaces the whole of an existing subscription, so an omitted `filter` "
+            "or `envelope` is reset. Its pending messages remain.\n\n"
             "A filter maps header names to lists of conditions, as an SNS filter policy does. A "
             "message matches if each named header satisfies at least one of its conditions. "
             "`message-queue subscribe --help` lists the conditions.\n\n"

@@ -14,7 +14,7 @@ from message_queue.cli.program import (
     print_removal,
     yes_option,
 )
-from message_queue.client.administration import describe_topic
+from message_queue.client.administration import describe_replaced, describe_topic, find_subscription
 from message_queue.vendor.nodekit.cli import commands, terminal
 from message_queue.vendor.nodekit.client.credentials import Token
 from message_queue.vendor.nodekit.formats.strict_json import check_unique_keys
@@ -74,6 +74,7 @@ def delete_topic(
 
 @main.command(short_help="Subscribe a queue to a topic.")
 @connection_options
+@yes_option
 @click.option(
     "--filter",
     "filters",
@@ -85,11 +86,18 @@ def delete_topic(
 @click.argument("topic")
 @click.argument("queue")
 def subscribe(
-    url: tuple[str, ...], token: Token | None, filters: tuple[str, ...], topic: str, queue: str
+    url: tuple[str, ...],
+    token: Token | None,
+    yes: bool,
+    filters: tuple[str, ...],
+    topic: str,
+    queue: str,
 ) -> None:
     """Make QUEUE receive a copy of each message that is published to TOPIC from now on.
 
-    The topic and the queue are created if necessary. An existing subscription is replaced.
+    The topic and the queue are created if necessary. If QUEUE is already subscribed with another
+    filter, the command shows that filter and prompts before replacing it. Without --filter, it
+    removes the filter. A subscription that receives SNS envelopes keeps them.
 
     \b
     message-queue subscribe events billing --filter kind=order --filter kind=refund
@@ -118,6 +126,11 @@ def subscribe(
     which one must match.
     """  # noqa: D301 - click's \b marker needs a regular string
     conditions = _parse_filter(filters)
+    old = administer(url, token, lambda client: find_subscription(client, topic, queue))
+    if replaced := describe_replaced(old, conditions):
+        action = "Replace it" if conditions else "Replace it with one that has no filter"
+        subscription = terminal.escape(f"{queue} has a subscription to {topic} with {replaced}")
+        confirm(f"{subscription}. {action}?", yes)
     administer(url, token, lambda client: client.subscribe(topic, queue, filter=conditions))
 
 

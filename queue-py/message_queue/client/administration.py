@@ -1,11 +1,13 @@
 """The HTTP requests that administer queues and topics, for the clients and the commands."""
 
 import asyncio
+import logging
 from abc import ABC, abstractmethod
 from collections.abc import Callable, Mapping
 from functools import partial
 from typing import Any, Literal
 
+import msgspec
 from msgspec import UNSET, UnsetType
 
 from message_queue.client.errors import (
@@ -26,7 +28,9 @@ from message_queue.vendor.nodekit.client.failover import Limits
 from message_queue.vendor.nodekit.client.group import NodeGroup
 from message_queue.vendor.nodekit.client.messages import Request, Response, Safety, build_target
 from message_queue.vendor.nodekit.client.single_copy import send_once
-from message_queue.vendor.nodekit.formats.json_codec import encode
+from message_queue.vendor.nodekit.formats.json_codec import decode, encode
+
+log = logging.getLogger(__name__)
 
 MessageState = Literal["ready", "in_flight", "delayed"]
 
@@ -373,14 +377,17 @@ class Administration(ABC):
     ) -> None:
         """Subscribe a queue to a topic, or replace the filter of its subscription.
 
-        The subscription is stored in the cluster and outlives this client.
+        The subscription is stored in the cluster and outlives this client. Repeating the call
+        changes nothing. A call that changes an existing subscription logs a warning with the old
+        filter. A subscription that receives SNS envelopes keeps them, but loses any other
+        attributes that were set through SNS.
 
         Args:
             topic: Name of the topic. It is created if it does not exist.
             queue: Name of the queue that receives a copy of each later message.
             filter: The headers that a message must have, such as `{"kind": ["order", "refund"]}`.
                 With `{"$body": {"matches": {...}}}`, it applies to the fields of the body instead.
-                By default, the queue receives every message.
+                By default, the queue receives every message, even if it had a filter before.
 
         Raises:
             Refused: The filter is invalid (400), or the token lacks access to a name (403).
@@ -388,8 +395,14 @@ class Administration(ABC):
                 The same holds for a canceled call, which logs a warning.
             QueueError: The request failed for another reason, and had no effect.
         """
-        body = encode({"filter": encode_argument(filter, "filter")})
-        await self._call("PUT", _subscription_path(topic, queue), body)
+        path, conditions = _subscription_path(topic, queue), encode_argument(filter, "filter")
+        old = await find_subscription(self, topic, queue)
+        body = {"filter": conditions, "envelope": old is not None and old["envelope"]}
+        await self._call("PUT", path, encode(body))
+        if replaced := describe_replaced(old, conditions):
+            log.warning(
+                "replaced the subscription of %r to %r, which had %s", queue, topic, replaced
+            )
 
     async def unsubscribe(self, topic: str, queue: str) -> int | None:
         """Remove a queue's subscription to a topic, if it has one.
@@ -487,6 +500,34 @@ async def find_queue(client: Administration, name: str) -> QueueInfo | None:
 async def describe_topic(client: Administration, name: str) -> TopicInfo:
     """Return a topic with its subscriptions, or raise `Refused` (404) if it does not exist."""
     return TopicInfo._parse(await client._call("GET", _topic_path(name)))
+
+
+async def find_subscription(
+    client: Administration, topic: str, queue: str
+) -> dict[str, Any] | None:
+    """Return a subscription as the HTTP API reports it, or None if it does not exist."""
+    try:
+        items = (await describe_topic(client, topic)).raw["subscriptions"]
+    except Refused as error:
+        if error.status != 404:
+            raise
+        return None
+    return next((item for item in items if item["queue"] == queue), None)
+
+
+def describe_replaced(old: dict[str, Any] | None, new_filter: object) -> str:
+    """Describe what subscribing again with `new_filter` replaces, or return "" for nothing."""
+    if old is None:
+        return ""
+    # The filters are compared as JSON, because True equals 1 in Python.
+    before, after = (
+        msgspec.json.encode(decode(encode(value)) or None, order="sorted").decode()
+        for value in (old["filter"], new_filter)
+    )
+    description = f"the filter {before}" if old["filter"] else "no filter"
+    if old["must_exist"] or old["attributes"]:
+        return f"{description} and SNS attributes"
+    return "" if before == after else description
 
 
 def check_message_id(text: str) -> str:

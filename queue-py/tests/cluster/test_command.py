@@ -141,6 +141,30 @@ async def test_prompt_and_result_count_the_pending_copies(
     assert (await rows(cluster, *arguments, "--yes"))[0]["messages"] == count
 
 
+@pytest.mark.usefixtures("terminal")
+async def test_subscribing_again_shows_the_old_filter_and_keeps_the_envelope(
+    cluster: Cluster, caplog: pytest.LogCaptureFixture
+) -> None:
+    async def subscribe(*options: str, text: str = "") -> tuple[Result, object]:
+        result = await run(cluster, "subscribe", "again", "again", *options, text=text)
+        [item] = (await get(client, "/topics/again")).json["subscriptions"]
+        assert item["envelope"]
+        return result, item["filter"]
+
+    old = {"a": [1], "b": ["x"]}
+    async with cluster.client(0) as client:
+        await put(client, "/topics/again/subscriptions/again", {"filter": old, "envelope": True})
+        result, _ = await subscribe('--filter={"b": ["x"], "a": [1]}')
+        assert (result.exit_code, result.output, caplog.text) == (0, "", "")
+        for options in ([], ['--filter={"a": [true], "b": ["x"]}']):
+            result, current = await subscribe(*options, text="n\n")
+            assert (result.exit_code, current) == (1, old)
+            assert '{"a":[1],"b":["x"]}' in result.stderr
+        result, current = await subscribe("--yes")
+        assert (result.exit_code, current) == (0, None)
+        assert '{"a":[1],"b":["x"]}' in caplog.text
+
+
 NUMBERS = ["19.90", "1e0", "-0", "0.1234567890123456789012", "1e" + "9" * 30, "9" * 300]
 INDENTED_BODY = '{\r\n "n": [\n  ' + ",\n  ".join(NUMBERS) + '\n ],\n "n": "a \\n\\u00e9"\n}'
 COMPACT_BODY = '{"n":[' + ",".join(NUMBERS) + '],"n":"a \\n\\u00e9"}'
