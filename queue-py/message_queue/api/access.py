@@ -41,6 +41,11 @@ class Scope(Struct, frozen=True):
         """The patterns for operations that name a message instead of its queue."""
         return None if self.token is None else self.token.names
 
+    @property
+    def may_peek(self) -> bool:
+        """Whether the caller may see the contents of messages."""
+        return self.token is None or self.token.right != "send"
+
     def covers(self, name: str) -> bool:
         """Return whether the caller may use the queue or topic `name`."""
         return self.token is None or self.token.covers(name)
@@ -79,9 +84,7 @@ class Access:
 
     def check_reader(self, headers: Mapping[str, str]) -> None:
         """Raise `ApiError` (403) if a request's token may not see the contents of messages."""
-        if self._tokens is None:
-            return
-        if self._tokens.check(headers.get("Authorization"), "read").right == "send":
+        if not self.scope(headers).may_peek:
             raise ApiError(403, FORBIDDEN, detail="A token that may only send cannot read messages")
 
     def is_current(self, authorization: str | None, scope: Scope) -> bool:

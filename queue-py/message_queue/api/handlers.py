@@ -176,7 +176,8 @@ class Handlers:
     async def queue(self, request: Request) -> None:
         """Handle `GET /queues/{queue}`."""
         read_query(request.target, NoQuery)
-        respond(await self._service.describe_queue(self._queue_name(request)), request)
+        name, may_peek = self._queue_name(request), self._access.scope(request.headers).may_peek
+        respond(await self._service.describe_queue(name, may_peek=may_peek), request)
 
     async def configure(self, request: Request) -> None:
         """Handle `PUT /queues/{queue}`."""

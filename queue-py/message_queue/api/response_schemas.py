@@ -255,6 +255,23 @@ class RedriveStats(Struct, forbid_unknown_fields=True):
     messages: Size
 
 
+class BlockingMessage(Struct, forbid_unknown_fields=True):
+    """A message whose failures keep the rest of its group waiting.
+
+    Attributes:
+        id: The ID of the message. Example: "b-1a2b3c4d000400-1-1604"
+        group_id: The group. Example: "customer-4"
+        failures: The number of failed attempts. Example: 6
+        nack_reason: The last reason with which the message was nacked, or null. Example: "KeyError
+            at shop/orders.py:42"
+    """
+
+    id: str
+    group_id: str
+    failures: Size
+    nack_reason: str | None
+
+
 class QueueStats(Struct, forbid_unknown_fields=True):
     """The statistics, settings and placement of a queue.
 
@@ -290,6 +307,8 @@ class QueueStats(Struct, forbid_unknown_fields=True):
         pending: The number of copies that topics keep for the queue, for example because it is
             full. It is null while one of those topics is unavailable. Listings omit this field.
             Example: 0
+        blocking_message: A message that blocks its group, if there is one. Listings omit this
+            field, and a token that may only send does not receive it.
     """
 
     queue: str
@@ -308,6 +327,7 @@ class QueueStats(Struct, forbid_unknown_fields=True):
     epoch: Size
     redrive: RedriveStats | None = None
     pending: Size | None = None
+    blocking_message: BlockingMessage | None = None
     acked: Size = 0
     failed: Size = 0
     consumers: Size = 0

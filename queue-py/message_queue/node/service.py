@@ -162,12 +162,17 @@ class NodeService:
             return None
         return leader.machine.queues.table.settings(queue)
 
-    async def describe_queue(self, queue: str) -> Response:
-        """Return a queue's statistics, placement and number of dead letters."""
+    async def describe_queue(self, queue: str, *, may_peek: bool) -> Response:
+        """Return a queue's statistics, placement and number of dead letters.
+
+        Without `may_peek`, omit the fields that reveal the contents of a message.
+        """
         stats_response = await self.execute(ShowQueue(queue, with_details=True))
         if stats_response.status != 200:
             return stats_response
         stats = msgspec.json.decode(stats_response.body, type=dict[str, Any])
+        if not may_peek:
+            stats.pop("blocking_message", None)
         dead_letter_queue = stats["settings"]["dead_letter"]
         dead_response = (
             await self.execute(ShowQueue(dead_letter_queue))

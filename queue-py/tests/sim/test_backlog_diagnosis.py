@@ -29,6 +29,17 @@ async def take_and_settle(world, route, **fields):
     return message
 
 
+async def extend(world, message, visibility_ms):
+    lease = {"message_id": message["id"], "receipt": message["receipt"]}
+    await world.request("POST", "/extend", lease | {"visibility_ms": visibility_ms})
+
+
+async def send_heartbeats(world, message, duration_s):
+    for _ in range(duration_s // 20):
+        await world.sleep(20)
+        await extend(world, message, 30_000)
+
+
 async def produce_group(world, count, **fields):
     messages = [{"body": n, "group_id": "customer-4", **fields} for n in range(count)]
     await world.request("POST", "/produce", {"queue": "jobs", "messages": messages})
@@ -98,6 +109,79 @@ def test_hung_worker_is_reported_beside_idle_ones(tmp_path):
     simulate(1, tmp_path, scenario)
 
 
+@pytest.mark.parametrize("count", [1, 20], ids=["entry", "batch"])
+def test_consumer_is_not_blamed_within_the_lease_that_it_requested(tmp_path, count):
+    async def scenario(world):
+        await world.produce("jobs", count)
+        await world.request("GET", f"/consume?queue=jobs&max={count}&visibility_ms=600000")
+        await world.sleep(595)
+        result = await stats(world)
+        assert (result["in_flight"], result["cause"]) == (count, None)
+
+    simulate(1, tmp_path, scenario)
+
+
+@pytest.mark.parametrize("has_failover", [False, True])
+@pytest.mark.parametrize("is_extended", [False, True], ids=["consume", "extend"])
+def test_hung_worker_is_named_after_the_time_that_it_requested(tmp_path, is_extended, has_failover):
+    async def work(world):
+        async with world.client() as client:
+            async for message in client.consume("jobs", visibility=None if is_extended else 120):
+                if is_extended:
+                    await asyncio.sleep(20)
+                    await message.extend(visibility=100)
+                await asyncio.sleep(1e6)
+
+    async def scenario(world):
+        await world.sleep(30)  # Wait until the owners are balanced.
+        await world.produce("jobs", 1)
+        world.program("worker").run(work(world))
+        if has_failover:  # The new owner measures the job from its takeover.
+            await world.sleep(200)
+            owner = (await stats(world))["owner"]
+            await world.stop(next(machine for machine in world.machines if machine.addr == owner))
+        await world.sleep(115)
+        assert (await stats(world))["cause"] is None
+        await world.sleep(10)
+        assert (await stats(world))["cause"].startswith("A consumer is slow or hung: ")
+
+    simulate(1, tmp_path, scenario, initial_nodes=3)
+
+
+def test_heartbeats_over_http_are_trusted_for_five_minutes(tmp_path):
+    async def scenario(world):
+        await world.produce("jobs", 1)
+        message = await world.request("GET", "/consume?queue=jobs")
+        await send_heartbeats(world, message, 280)
+        assert (await stats(world))["cause"] is None
+        await send_heartbeats(world, message, 40)
+        assert (await stats(world))["cause"].startswith("A consumer is slow or hung: ")
+        await extend(world, message, 600_000)
+        await world.sleep(595)
+        assert (await stats(world))["cause"] is None
+
+    simulate(1, tmp_path, scenario)
+
+
+@pytest.mark.parametrize("history", ["new", "configured", "used"])
+def test_rates_cover_only_the_period_of_the_backlog(tmp_path, history):
+    async def scenario(world):
+        if history == "used":
+            await world.produce("jobs", 1)
+            await take_and_settle(world, "/ack")
+        await world.sleep(780)
+        if history == "configured":
+            await world.request("PUT", "/queues/jobs", {})
+            await stats(world)
+        await world.produce("jobs", 200)
+        for _ in range(14):
+            await world.sleep(1.3)
+            await take_and_settle(world, "/ack")
+        assert (await stats(world))["cause"].endswith(": 200 against 14 in 18 s.")
+
+    simulate(1, tmp_path, scenario)
+
+
 def test_growing_backlog_has_a_cause_and_a_draining_one_has_none(tmp_path):
     async def scenario(world):
         start_worker(world, 0.5)
@@ -153,7 +237,8 @@ def test_blocked_group_is_found_beside_a_longer_one_that_advances(tmp_path):
     async def scenario(world):
         await produce_group(world, 200, group_id="busy")
         await produce_group(world, 2, priority=9)
-        await world.request("GET", "/consume?queue=jobs&visibility_ms=600000")
+        start_worker(world, 1e6, prefetch=1)
+        await world.sleep(1)
         start_worker(world, 0.7)
         await world.sleep(32)
         assert (await stats(world))["cause"].startswith("A group is blocked")
@@ -185,10 +270,10 @@ def test_blocked_group_is_listed_and_explained(tmp_path, header, name):
         await produce_group(world, 200)
         owner = (await stats(world))["owner"]
         other = next(machine.addr for machine in world.machines if machine.addr != owner)
-        url = f"http://{other}/consume?queue=jobs&visibility_ms=600000"
+        url = f"http://{other}/consume?queue=jobs"
         async with aiohttp.request("GET", url, headers={"X-Consumer": header}) as response:
             first = await response.json()
-        await world.sleep(31)
+        await send_heartbeats(world, first, 320)
         assert (await stats(world))["cause"].startswith(f"A group is blocked: {name} has held")
         page = await peek(world, "max=1000")
         assert [message["body"] for message in page["messages"]] == list(range(1, 200))
@@ -200,7 +285,10 @@ def test_blocked_group_is_listed_and_explained(tmp_path, header, name):
             "/nack",
             {"message_id": first["id"], "receipt": first["receipt"], "delay_ms": 60_000},
         )
-        assert "its first message has failed" in (await stats(world))["cause"]
+        result = await stats(world)
+        assert "its first message has failed" in result["cause"]
+        expected = {"id": first["id"], "group_id": "customer-4", "failures": 1, "nack_reason": None}
+        assert result["blocking_message"] == expected
 
     simulate(1, tmp_path, scenario, initial_nodes=3)
 

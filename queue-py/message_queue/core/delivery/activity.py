@@ -68,7 +68,7 @@ class Activity(Struct, gc=False):
     longest_job_ms: int = 0
     """The longest time from the `job_start_ms` of a message to its ack or nack."""
     window_start: Sample = _NO_SAMPLE
-    """The sample before the latest one. The traffic since then counts as recent."""
+    """The sample before the latest one, or that of a restart. The traffic since then is recent."""
     latest: Sample = _NO_SAMPLE
 
     def record_settled(self, ticket: Ticket | None, leased_ms: int) -> None:
@@ -112,12 +112,23 @@ class Activity(Struct, gc=False):
             last = Progress(leased_ms, now_ms)
             self.progress[key] = self.progress[key[0], None] = self.progress["", None] = last
         if now_ms - self.latest.at_ms >= WINDOW_MS:
-            newest = nlargest(
-                MAX_PROGRESS_ENTRIES, self.progress.items(), key=lambda item: item[1].settled_ms
-            )
-            cutoff_ms = now_ms - PROGRESS_RETENTION_MS
-            self.progress = {key: last for key, last in newest if last.settled_ms > cutoff_ms}
-            self.window_start = self.latest
-            self.latest = Sample(
-                now_ms, self.arrived, self.acked, self.failed, self.expired, self.progress.copy()
-            )
+            self.window_start, self.latest = self.latest, self._sample(now_ms)
+
+    def is_window_old(self, now_ms: int) -> bool:
+        """Return whether the window began at least `WINDOW_MS` ago, or with the epoch."""
+        return self.window_start is _NO_SAMPLE or now_ms - self.window_start.at_ms >= WINDOW_MS
+
+    def restart_window(self, now_ms: int) -> None:
+        """Start a new window, because the earlier traffic does not explain a new backlog."""
+        self.window_start = self.latest = self._sample(now_ms)
+
+    def _sample(self, now_ms: int) -> Sample:
+        """Forget old progress, and return the current counters."""
+        newest = nlargest(
+            MAX_PROGRESS_ENTRIES, self.progress.items(), key=lambda item: item[1].settled_ms
+        )
+        cutoff_ms = now_ms - PROGRESS_RETENTION_MS
+        self.progress = {key: last for key, last in newest if last.settled_ms > cutoff_ms}
+        return Sample(
+            now_ms, self.arrived, self.acked, self.failed, self.expired, self.progress.copy()
+        )

@@ -5,8 +5,13 @@ leader has no register of consumers, because HTTP and SQS clients never disconne
 a stream can end at another node.
 
 A consumer is blamed only for a job that is overdue, and time in its prefetch buffer is not part of
-a job. A job is overdue after the queue's `visibility_ms`, or after twice the longest job that this
-leader has seen if that is longer. The limit is at least 15 seconds.
+a job. A job is overdue after the longest of these times: 15 seconds, the queue's `visibility_ms`,
+twice the longest job that this leader has seen, and the time that its consumer has requested.
+
+A *heartbeat* is an extension that renews a lease without requesting a longer one. It does not prove
+that the job advances, because a background thread also sends it for a hung job. The Python client
+always does that, so its heartbeats are ignored. Other consumers normally send their own, and are
+trusted for five minutes, after which the alert for a stuck job is due.
 
 By default, a grouped message is retried until it succeeds, so no dead letter reports its failures.
 Its retries therefore count as one job, which is overdue after 15 seconds or five attempts.
@@ -16,8 +21,9 @@ messages can read the cause.
 """
 
 import re
+from collections.abc import Iterator
 from itertools import islice
-from operator import attrgetter, itemgetter
+from operator import attrgetter
 
 from message_queue.core.delivery.activity import consumer_key
 from message_queue.core.delivery.in_flight import Leased
@@ -30,7 +36,7 @@ from message_queue.core.delivery.message import (
     SETTLING,
     MessageEntry,
 )
-from message_queue.core.delivery.queue_state import QueueState
+from message_queue.core.delivery.queue_state import Group, QueueState
 from message_queue.core.delivery.queue_table import QueueTable
 
 MAX_INSPECTED = 5000
@@ -41,6 +47,8 @@ BRIEF_MS = 1000
 """A gap between a consumer's requests, or a retry of a message, that is too short to report."""
 GRACE_MS = 15_000
 """How long messages may wait without a cause, as they do for bursts, slow jobs and short polls."""
+HEARTBEAT_GRACE_MS = 300_000
+"""How long a consumer other than the Python client may keep a job alive with heartbeats."""
 GROWING_BACKLOG = "There are more arrivals than acks"
 """The start of the only cause that busy, healthy workers can have."""
 STUCK_WORK = re.compile(" has (held|failed) |^Leases expire")
@@ -93,10 +101,9 @@ class Diagnosis:
             self._leases = [item for item in deliveries if item.state is LEASED]
             self._leases.sort(key=attrgetter("leased_ms"), reverse=True)
             oldest_leases = {consumer_key(lease.ticket): lease for lease in self._leases}
-            jobs = [(self._job_age_ms(lease), lease) for lease in oldest_leases.values()]
-            job_age_ms, oldest_job = max(jobs, key=itemgetter(0), default=(0, None))
-            if job_age_ms > self._overdue_ms:
-                self.overdue_job_ms, self._overdue_job = job_age_ms, oldest_job
+            if jobs := list(filter(self._is_overdue, oldest_leases.values())):
+                self._overdue_job = max(jobs, key=self._job_age_ms)
+                self.overdue_job_ms = self._job_age_ms(self._overdue_job)
             identities = {*oldest_leases, *[consumer_key(w.ticket) for w in queue.waiters.values()]}
             self.consumers = max(len(identities), len(queue.waiters), 1)
         if queue.groups:
@@ -127,6 +134,12 @@ class Diagnosis:
             return f"The consumers settle nothing: {holder}."
         return self._describe_blocked_group() or f"A consumer is slow or hung: {holder}."
 
+    def blocking_message(self) -> MessageEntry | None:
+        """Return a message whose failures block its group, preferring the one overdue longest."""
+        heads = (head for _, head in self._waiting_groups())
+        retried = (head for head in heads if head.state is DELAYED and head.counted_attempts)
+        return self._failing or next(retried, None)
+
     def _retried_ms(self, entry: MessageEntry) -> int:
         return max(0, self._now_ms - (entry.first_attempt_ms or entry.leased_ms))
 
@@ -138,6 +151,11 @@ class Diagnosis:
             self._retried_ms(entry) > GRACE_MS or entry.counted_attempts > DEFAULT_MAX_DELIVERIES
         )
         return entry.group is not None and entry.state is not SETTLING and has_failed and is_overdue
+
+    def _is_overdue(self, lease: Leased) -> bool:
+        is_python_client = lease.ticket is not None and lease.ticket.consumer != 0
+        grace_ms = 0 if is_python_client else HEARTBEAT_GRACE_MS
+        return self._job_age_ms(lease) > max(self._overdue_ms, lease.requested_ms, grace_ms)
 
     def _job_age_ms(self, lease: Leased) -> int:
         activity, key = self._queue.activity, consumer_key(lease.ticket)
@@ -155,13 +173,17 @@ class Diagnosis:
         duration = _format_duration(self._retried_ms(entry))
         return f"A group is blocked: its first message has failed {times} in {duration}."
 
-    def _describe_blocked_group(self) -> str | None:
-        """Describe the oldest group that has a due message but does not advance."""
+    def _waiting_groups(self) -> Iterator[tuple[Group, MessageEntry]]:
+        """Yield each group that has a due message behind its head, with that head."""
         groups = filter(attrgetter("behind"), islice(self._queue.groups.values(), MAX_INSPECTED))
         for group in islice(groups, MAX_GROUPS):
             successor = next((entry for entry in group.behind if entry.state is BEHIND), None)
-            if not (head := group.head) or not successor or successor.ready_at_ms > self._now_ms:
-                continue
+            if group.head and successor and successor.ready_at_ms <= self._now_ms:
+                yield group, group.head
+
+    def _describe_blocked_group(self) -> str | None:
+        """Describe the oldest group that has a due message but does not advance."""
+        for group, head in self._waiting_groups():
             if head.state is DELAYED:
                 reason = (
                     "has failed, and is retried"
@@ -171,7 +193,7 @@ class Diagnosis:
                 duration = _format_duration(head.due_ms - self._now_ms)
                 return f"A group is blocked: its first message {reason} in {duration}."
             lease = group.leased[-1] if group.is_locked(head) else head
-            if lease.state is LEASED and self._job_age_ms(lease) > self._overdue_ms:
+            if lease.state is LEASED and self._is_overdue(lease):
                 return f"A group is blocked: {self._describe_lease(lease, 'one of its messages')}."
         return None
 

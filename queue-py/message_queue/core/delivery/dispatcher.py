@@ -115,6 +115,7 @@ class Dispatcher:
         entry.epoch = self._table.epoch
         entry.attempt += 1
         entry.prefetched, entry.ticket, entry.leased_ms = prefetch, ticket, now_ms
+        entry.extended_ms = 0
         self._table.transition_until(queue, entry, LEASED, due_ms)
 
     def _take(

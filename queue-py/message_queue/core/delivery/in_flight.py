@@ -84,6 +84,11 @@ class InFlightBatch(Struct, eq=False, gc=False):
         """The state of every message in the batch."""
         return SETTLING if self.settling else LEASED
 
+    @property
+    def requested_ms(self) -> int:
+        """The length of the lease. A batch is never extended."""
+        return self.due_ms - self.leased_ms
+
     def part(self, first: int, last: int) -> InFlightBatch:
         """Return a new batch with the messages from `first` to `last`."""
         low, high = first - self.first, last - self.first + 1

@@ -295,6 +295,9 @@ class Leases:
         if begun:
             entry.prefetched = False
         entry.spent = False
+        is_heartbeat = visibility_ms <= entry.requested_ms
+        length_ms = now_ms + visibility_ms - entry.leased_ms
+        entry.extended_ms = entry.requested_ms if is_heartbeat else length_ms
         self._table.transition_until(
             self._table.by_name[entry.queue], entry, LEASED, now_ms + visibility_ms
         )
@@ -424,7 +427,7 @@ class Leases:
             return
         queue = self._table.by_name[entry.queue]
         entry.epoch, entry.attempt, entry.unseen = lease.epoch, lease.attempt, lease.unseen
-        entry.postponements = lease.postponements
+        entry.postponements, entry.extended_ms = lease.postponements, lease.extended_ms
         self._table.share(entry)
         entry.prefetched, entry.ticket = lease.prefetched, lease.ticket
         # Record the lease even if it has expired, because its holder may still extend it.

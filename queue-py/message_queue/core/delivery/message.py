@@ -241,6 +241,8 @@ class MessageEntry(msgspec.Struct, eq=False, gc=False):
     """The epoch of the last delivery, or 0. Together with `attempt`, it forms the receipt."""
     leased_ms: int = 0
     """When the last lease began, or 0. The limit on extensions counts from this time."""
+    extended_ms: int = 0
+    """The value of `requested_ms` once the last lease has been extended, and otherwise 0."""
     first_attempt_ms: int = 0
     """When the first failed attempt that this leader knows began, or 0 until the next delivery."""
     due_ms: int = 0
@@ -267,6 +269,14 @@ class MessageEntry(msgspec.Struct, eq=False, gc=False):
     def counted_attempts(self) -> int:
         """The attempt number that consumers see and that is compared with `max_deliveries`."""
         return self.attempt - self.unseen
+
+    @property
+    def requested_ms(self) -> int:
+        """The time that the consumer has requested for its job, counted from `leased_ms`.
+
+        An extension that is no longer than this time is a heartbeat, and does not add to it.
+        """
+        return self.extended_ms or self.due_ms - self.leased_ms
 
     @property
     def is_returned(self) -> bool:

@@ -116,6 +116,8 @@ class PartitionQueues:
         delivered next. A topic's log has no consumers and uses only the backlog.
         """
         queue = self.table.get_or_create_queue(meta.queue)
+        if queue.activity.is_window_old(now_ms) and not queue.held:
+            queue.activity.restart_window(now_ms)
         queue.activity.arrived += len(bodies)
         if queue.has_dead_letters is None:
             queue.has_dead_letters = b'"source_id":' in (meta.provenance or b"")

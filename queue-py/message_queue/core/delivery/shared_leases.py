@@ -60,6 +60,8 @@ class Lease(Struct, frozen=True, array_like=True, gc=False):
     """When the delay of a nack or a postponement ends, or 0 if the message is not delayed."""
     postponements: int = 0
     """As in `MessageEntry`."""
+    extended_ms: int = 0
+    """As in `MessageEntry`."""
 
 
 _decoder = msgspec.msgpack.Decoder(list[Lease])
@@ -137,6 +139,7 @@ def _entry_lease(entry: MessageEntry) -> Lease:
         ticket=entry.ticket,
         delayed_until_ms=entry.due_ms if entry.state is DELAYED else 0,
         postponements=entry.postponements,
+        extended_ms=entry.extended_ms,
     )
 
 

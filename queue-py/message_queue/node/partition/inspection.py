@@ -56,10 +56,13 @@ class Inspector:
             "settings": queue.settings,
         }
 
-    def stats(self, name: str, *, for_metrics: bool = False) -> dict[str, object]:
+    def stats(
+        self, name: str, *, for_metrics: bool = False, with_blocker: bool = False
+    ) -> dict[str, object]:
         """Return a queue's `counts`, and the fields that explain its backlog.
 
-        `for_metrics` adds the values that only Prometheus receives.
+        `for_metrics` adds the values that only Prometheus receives. `with_blocker` adds
+        `blocking_message`, which only a caller that may peek can receive.
         """
         queue = self._get_queue(name)
         diagnosis = Diagnosis(self._table, queue, self._since_ms, self._clock())
@@ -69,12 +72,22 @@ class Inspector:
             self._unclassified[name] = queue
         awaits_redrive = queue.has_dead_letters and not diagnosis.consumers
         metrics = {"overdue_job_ms": diagnosis.overdue_job_ms, "expired": queue.activity.expired}
+        blocker = diagnosis.blocking_message() if with_blocker else None
         return self.counts(name) | {
             "consumers": diagnosis.consumers,
             "due_age_ms": diagnosis.due_age_ms,
             "stalled_ms": 0 if awaits_redrive else diagnosis.stalled_ms,
             "cause": None if awaits_redrive else diagnosis.cause(),
             **(metrics if for_metrics else {}),
+            **({"blocking_message": self._describe_blocker(blocker)} if blocker else {}),
+        }
+
+    def _describe_blocker(self, entry: MessageEntry) -> dict[str, object]:
+        return {
+            "id": message_id(self._machine.partition, self._machine.tags.tagged(entry.lsn)),
+            "group_id": entry.group,
+            "failures": entry.counted_attempts - (entry.state is LEASED),
+            "nack_reason": entry.nack_reason or None,
         }
 
     def _get_queue(self, name: str) -> QueueState:

@@ -734,7 +734,8 @@ class PartitionLeader:
             configured = self.machine.queues.table.by_name[queue].configured
             stats = self.inspector.counts(queue) | {"configured": configured}
         else:
-            stats = self.inspector.stats(queue) | self.mover.redrive_stats(queue)
+            stats = self.inspector.stats(queue, with_blocker=op.with_details)
+            stats |= self.mover.redrive_stats(queue)
         if op.with_details:
             stats["pending"] = pending
         return Response(200, msgspec.json.encode(stats))
