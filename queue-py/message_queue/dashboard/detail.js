@@ -5,6 +5,7 @@ import {
   Loader, MAX_ROWS, Table, focus, formatBytes, formatDuration, formatJson, formatNumber, formatTimestamp, html, isJson,
   parseJson, pluralize, redraw,
 } from "./kit.js";
+import { Denied, lacks } from "./permissions.js";
 import { Traffic, depth } from "./traffic.js";
 
 const INITIAL_PEEK_LIMIT = 20;
@@ -27,6 +28,14 @@ function formatBody(json) {
   const text = json.startsWith('"') && JSON.parse(json);
   if (text && text.trim() && !isJson(text)) return text;
   return formatJson(json, { isIndented: json.length > MAX_INLINE_CHARS });
+}
+
+/** Describe everything that a purge removes, as the command does. `pending` is null while a topic is unavailable. */
+function describeContent(stats) {
+  const [ready, inFlight, delayed] = [stats.ready, stats.in_flight, stats.delayed].map(formatNumber);
+  const isKnown = Number.isFinite(stats.pending);
+  const total = `${isKnown ? "" : "at least "}${pluralize(depth(stats) + (stats.pending ?? 0), "message")}`;
+  return `${total}: ${ready} ready, ${inFlight} in flight, ${delayed} delayed and ${isKnown ? formatNumber(stats.pending) : "an unknown number"} pending in topics`;
 }
 
 function Reason({ message: { reason, nack_reason: nackReason, deliveries = 0 } }) {
@@ -129,8 +138,8 @@ export class QueueDetail {
   #purge() {
     const text = () => {
       if (!this.stats) return "This removes the whole content of the queue. Its current size is unknown.";
-      const [ready, inFlight, delayed] = [this.stats.ready, this.stats.in_flight, this.stats.delayed].map(formatNumber);
-      return `This removes the whole content of the queue, whether it is listed or not: currently ${ready} ready, ${inFlight} in-flight and ${delayed} delayed messages.`;
+      const deadLetters = this.stats.dead ? ` The dead letters in ${this.stats.settings.dead_letter} remain.` : "";
+      return `This removes the whole content of the queue, which is currently ${describeContent(this.stats)}.${deadLetters}`;
     };
     this.#confirmAndRun(
       { title: `Purge ${this.name}?`, text, action: "Purge queue", danger: true },
@@ -165,9 +174,9 @@ export class QueueDetail {
     );
   }
 
-  #deleteOne({ id, queue }) {
+  #deleteOne({ id, queue }, title) {
     this.#confirmAndRun(
-      { title: "Delete this dead letter?", text: () => `This removes only message ${id} from ${queue}.`, action: "Delete message", danger: true },
+      { title, text: () => `This removes only message ${id} from ${queue}.`, action: "Delete message", danger: true },
       path(queue, `/messages/${id}`), { method: "DELETE" },
       ({ messages }) => `Removed ${pluralize(messages, "message")} from ${queue}`,
     );
@@ -176,32 +185,35 @@ export class QueueDetail {
   // --- Rendering -------------------------------------------------------------------------------------
 
   /** Return the view. `nameOf(addr)` returns a node's ID, and `send(queue)` opens the dialog for a new message. */
-  render(nameOf, send) {
+  render(permissions, nameOf, send) {
     const { stats, name } = this;
     const tab = this.#tab;
     const copies = stats?.replicas.filter((addr) => addr !== stats.owner).map(nameOf).join(", ");
-    // A purge empties the whole queue. "In flight" and "Delayed" therefore offer it only if every message is in that state.
-    const canPurge = stats && depth(stats) > 0 && (tab === "ready" || (tab !== "dead" && stats[tab] === depth(stats)));
-    // A redrive moves the queue's own dead letters if it has any, and otherwise those that the queue holds.
-    const canRedrive = stats?.dead ? tab === "dead" || !this.#shows("source") : this.#shows("source");
+    const mayAdminister = !lacks(permissions, "admin");
+    const isEnabled = Boolean(stats) && mayAdminister;
+    const [whyNoRedrive, whyNoPurge] = isEnabled ? [this.#explainNoRedrive(), this.#explainNoPurge()] : [];
     const head = html`
       <p><a href="#">All queues</a></p>
       <div class="head detail"><h2 tabindex="-1" ref=${focus}>${name}</h2>
         <span class="soft">${stats && `partition ${stats.partition}, led by ${nameOf(stats.owner)}; ${copies ? `replicas on ${copies}` : "no other replica"}`}</span>
         <span class="right">
-          <button onClick=${() => send(name)}>Send…</button>
-          <button disabled=${!stats || !canRedrive} onClick=${() => this.#redrive()}>Redrive…</button>
-          <button disabled=${!canPurge} onClick=${() => this.#purge()}>Purge…</button>
+          <button disabled=${lacks(permissions, "send")} onClick=${() => send(name)}>Send…</button>
+          <button disabled=${!isEnabled || Boolean(whyNoRedrive)} onClick=${() => this.#redrive()}>Redrive…</button>
+          <button disabled=${!isEnabled || Boolean(whyNoPurge)} onClick=${() => this.#purge()}>Purge…</button>
         </span>
-      </div>`;
+      </div>
+      <${Denied} permissions=${permissions} actions=${{ send: "send messages", admin: "purge, redrive or delete messages" }} />
+      ${isEnabled && html`<p class="soft reasons">${whyNoRedrive} ${whyNoPurge}</p>`}`;
     if (!stats) return html`<section key=${name}>${head}${this.#error && html`<p class="bad" role="alert">${this.#error}</p>`}</section>`;
     return html`
       <section key=${name}>${head}
         ${stats.cause && html`<p class="cause warn">${stats.cause}</p>`}
+        ${stats.blocking_message && this.#renderBlockedGroup(stats.blocking_message, mayAdminister)}
         <dl class="figures">
           <${Metric} label="Consumers">${formatNumber(stats.consumers)}<//>
           <${Metric} label="Waiting consumers">${formatNumber(stats.waiting_consumers)}<//>
           <${Metric} label="Oldest">${formatAge(stats.oldest_age_ms, stats.at) || "none"}<//>
+          ${stats.pending > 0 && html`<${Metric} label="Pending in topics">${formatNumber(stats.pending)}<//>`}
           <${Metric} label="Size">${formatBytes(stats.bytes)}<//>
           <${Metric} label="Arrived / acked / failed, under this owner">${[stats.arrived, stats.acked, stats.failed].map(formatNumber).join(" / ")}<//>
         </dl>
@@ -211,9 +223,37 @@ export class QueueDetail {
             <button aria-pressed=${String(key === tab)} onClick=${() => this.#choose(key)}>${title} <strong>${formatNumber(stats[key])}</strong></button>`)}
         </div>
         ${tab === "dead" && html`
-          <p class="soft">These are the messages of ${queueLink(stats.settings.dead_letter)}, which other queues can share. Open that queue to purge it.</p>`}
-        ${this.#page?.error ? html`<p class="bad" role="alert">${this.#page.error}</p>` : this.#renderMessages()}
+          <p class="soft">These are the messages of ${queueLink(stats.settings.dead_letter)}, which other queues can share. Open that queue to redrive or delete the dead letters of the others.</p>`}
+        ${this.#page?.error ? html`<p class="bad" role="alert">${this.#page.error}</p>` : this.#renderMessages(mayAdminister)}
       </section>`;
+  }
+
+  /** Return why Redrive is disabled, or "". It moves the queue's own dead letters if it has any, and otherwise those that it holds. */
+  #explainNoRedrive() {
+    if (!this.stats.dead) return this.#shows("source") ? "" : "Redrive is disabled, because this list has no dead letters.";
+    return this.#tab !== "dead" && this.#shows("source")
+      ? "Redrive is disabled here, because it would move this queue's own dead letters, which are under “Dead letters”." : "";
+  }
+
+  /** Return why Purge is disabled, or "". A tab other than "Ready" offers it only if the tab shows everything that it removes. */
+  #explainNoPurge() {
+    const { stats } = this;
+    if (this.#tab === "dead") return `Purge is disabled here, because it keeps the dead letters. Open ${stats.settings.dead_letter} to purge them.`;
+    if (depth(stats) === 0 && stats.pending === 0) return "Purge is disabled, because the queue is empty.";
+    return this.#tab === "ready" || stats[this.#tab] === depth(stats) + (stats.pending ?? 0)
+      ? "" : "Purge is disabled here, because it removes the messages in every state. Select “Ready” to purge.";
+  }
+
+  #renderBlockedGroup({ id, group_id: group, failures, nack_reason: nackReason }, mayAdminister) {
+    const remove = () => this.#deleteOne({ id, queue: this.name }, `Delete the message that blocks ${group}?`);
+    return html`
+      <div class="blocked" role="note" aria-label="Blocked group">
+        <p>The group <strong>${group}</strong> waits for message <code>${id}</code>, which has had ${pluralize(failures, "failed attempt")}.
+          ${nackReason && html`${" "}The last reason was <code>${nackReason}</code>.`}</p>
+        <p>What to do: Fix the failure, and the group continues in order at the next retry. To continue without the message, delete it while no${" "}
+          consumer holds it, or set the queue's <code>max_deliveries</code> so that it becomes a dead letter.</p>
+        <p><button class="small" disabled=${!mayAdminister} onClick=${remove}>Delete this message…</button></p>
+      </div>`;
   }
 
   #renderBody({ id, body }) {
@@ -224,16 +264,20 @@ export class QueueDetail {
       ${body.length > MAX_PREVIEW_CHARS && html`<button class="plain" onClick=${toggle}>${isTruncated ? "Show all" : "Show less"}</button>`}`;
   }
 
-  #renderActions(message) {
+  #renderActions(message, mayAdminister) {
+    if (this.#tab === "in_flight") return html`<span class="soft">None while a consumer holds it</span>`;
+    if (!message.source) return html`<span class="soft">None, because it is not a dead letter</span>`;
     // The dead letter of another queue is handled in that queue's view, or in the view of the dead-letter queue.
-    return message.source && (this.#tab !== "dead" || message.source === this.name) && html`
+    if (this.#tab === "dead" && message.source !== this.name) return html`<span class="soft">None, because it is from another queue</span>`;
+    return html`
       <span class="actions">
-        <button class="small" aria-label="Redrive ${message.id}" onClick=${() => this.#redriveOne(message)}>Redrive…</button>
-        <button class="small" aria-label="Delete ${message.id}" onClick=${() => this.#deleteOne(message)}>Delete…</button>
+        <button class="small" aria-label="Redrive ${message.id}" disabled=${!mayAdminister} onClick=${() => this.#redriveOne(message)}>Redrive…</button>
+        <button class="small" aria-label="Delete ${message.id}" disabled=${!mayAdminister}
+          onClick=${() => this.#deleteOne(message, "Delete this dead letter?")}>Delete…</button>
       </span>`;
   }
 
-  #renderMessages() {
+  #renderMessages(mayAdminister) {
     const { messages = [], omitted = 0, at } = this.#page ?? {};
     // The tab's count also covers leased dead letters.
     const total = this.#page && this.#tab === "dead" ? this.stats[this.#tab] : messages.length + omitted;
@@ -252,13 +296,14 @@ export class QueueDetail {
       !hasDeadLetters && { title: "Attempts", number: true, secondary: true, cell: (message) => message.attempt },
       { title: "Enqueued", secondary: hasDeadLetters || this.#shows("held_ms"), cell: (message) => formatTimestamp(Date.parse(message.enqueued_at)) },
       { title: "ID and SQS ID", secondary: true, cell: ({ id, sqs_id: sqsId }) => html`<div class="ids"><code>${id}</code><br /><code class="soft">${sqsId}</code></div>` },
-      hasDeadLetters && this.#tab !== "in_flight" && { title: "Actions", cell: (message) => this.#renderActions(message) },
+      hasDeadLetters && { title: "Actions", cell: (message) => this.#renderActions(message, mayAdminister) },
     ];
     return html`
       <${Table} key=${this.#tab} label="messages" rows=${messages} isLoaded=${this.#page !== null} columns=${columns.filter(Boolean)}
         keyOf=${(message) => message.id} textOf=${({ body, ...rest }) => body + JSON.stringify(rest)} empty=${total ? "" : "No messages."} />
       ${total > messages.length && html`
-        <p class="more">The first ${messages.length} of ${formatNumber(total)}. ${canShowMore && html`
-          <button class="plain" onClick=${() => { this.#peekLimit = MAX_ROWS; this.#pageLoader.now(); }}>Show more</button>`}</p>`}`;
+        <p class="more">The first ${messages.length} of ${formatNumber(total)}. A search covers only these. ${canShowMore
+          ? html`<button class="plain" onClick=${() => { this.#peekLimit = MAX_ROWS; this.#pageLoader.now(); }}>Show more</button>`
+          : html`<code>message-queue peek</code> lists up to 1,000.`}</p>`}`;
   }
 }

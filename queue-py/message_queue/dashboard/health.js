@@ -2,12 +2,15 @@
 
 import { queueLink } from "./detail.js";
 import { formatDuration, html, pluralize } from "./kit.js";
+import { nameOf } from "./nodes.js";
 
 const STALLED_MS = 30_000;
 const MAX_STALLED = 3; // As in api/overview.py.
 // These two are as in core/delivery/diagnosis.py.
 const GROWING_BACKLOG = "There are more arrivals than acks";
 const STUCK_WORK = / has (held|failed) |^Leases expire/;
+// A node that rejects the page's token is running. These are the errors of nodekit/http/auth.py.
+const TOKEN_ERRORS = ["Authorization token required or invalid", "Insufficient permissions"];
 
 /** `ring` is the response of GET /ring, `nodes` that of GET /nodes, and `isReady` the result of GET /readyz. */
 export function assessHealth(ring, nodes, isReady) {
@@ -17,8 +20,11 @@ export function assessHealth(ring, nodes, isReady) {
   const unreachable = nodes.filter(({ id, error }) => error && members.includes(id)).map(({ id }) => id);
   const down = `${unreachable.join(", ")} ${unreachable.length === 1 ? "is" : "are"} unreachable`;
   const restart = `Start ${unreachable.join(", ")} again, or restore the network connection.`;
-  const leaderless = ring.partitions.filter((partition) => !partition.owner).length;
-  if (!isReady && 2 * unreachable.length >= members.length) {
+  // The ring and /readyz report a failure only after a timeout, so the nodes' errors take precedence.
+  const isDown = (addr) => nodes.some(({ id, error }) => id === nameOf(ring, addr) && unreachable.includes(id) && !TOKEN_ERRORS.includes(error));
+  const lacksQuorum = ({ replicas }) => 2 * replicas.filter(isDown).length >= replicas.length;
+  const leaderless = ring.partitions.filter((partition) => !partition.owner || isDown(partition.owner) || lacksQuorum(partition)).length;
+  if (2 * unreachable.length >= members.length && (!isReady || ring.partitions.every(lacksQuorum))) {
     return { level: "unavailable", reason: `There is no quorum, because ${down}. Requests to this node fail with 503.`, action: restart };
   }
   if (leaderless) {
@@ -49,7 +55,7 @@ function isStuck({ cause, stalled_ms }) {
 
 function remedyFor({ cause }) {
   return cause.includes(" has failed")
-    ? "Fix the failure of the group's first message, or remove that message with \"message-queue purge QUEUE --id ID\"."
+    ? "Open the queue to see the group and its first message. Fix the failure, or delete that message there or with \"message-queue purge QUEUE --id ID\"."
     : "Start a consumer, or check the one that holds the queue's in-flight messages.";
 }
 

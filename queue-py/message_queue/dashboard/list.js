@@ -3,6 +3,7 @@
 import { formatAge, queueLink } from "./detail.js";
 import { Loader, Spark, Table, describePeerError, formatNumber, html, pluralize } from "./kit.js";
 import { countLeaderless } from "./nodes.js";
+import { Denied, lacks } from "./permissions.js";
 import { depth } from "./traffic.js";
 
 const HISTORY_LENGTH = 60; // The number of depth samples that are kept for each queue.
@@ -49,14 +50,15 @@ export class QueueList {
 
   /** Return the section. `send()` opens the dialog for a new message. */
   render(send) {
-    const { queues, messages, matching, missing = {}, at } = this.overview;
+    const { queues, messages, matching, missing = {}, permissions, at } = this.overview;
     const sortableColumn = (by, title, options) => ({ title, sorted: this.#query.by === by, sort: () => this.#changeQuery({ by }), ...options });
     return html`
       <section aria-labelledby="queues">
         <div class="head"><h2 id="queues">Queues</h2>
           <span class="soft" hidden=${!at}>${pluralize(messages, "message")} in ${pluralize(matching, this.#query.search ? "matching queue" : "queue")}</span>
-          <span class="right"><button onClick=${send}>Send a message…</button></span>
+          <span class="right"><button disabled=${lacks(permissions, "send")} onClick=${send}>Send a message…</button></span>
         </div>
+        <${Denied} permissions=${permissions} actions=${{ send: "send messages" }} />
         ${countLeaderless(this.#getRing()) > 0 && html`<p class="warn">The queues of partitions without an owner are missing from this list. Their messages remain on disk.</p>`}
         ${Object.entries(missing).map(([node, reason]) => html`<p class="warn">Cannot list the queues of ${node}: ${describePeerError(reason)}</p>`)}
         <${Table} label="queues" rows=${queues} keyOf=${(queue) => queue.queue} total=${matching} isLoaded=${at > 0} empty="No queues yet. Sending a message creates one."

@@ -3,8 +3,9 @@
 import { History } from "./charts.js";
 import { QueueDetail } from "./detail.js";
 import { assessHealth, findProblems } from "./health.js";
-import { Loader, Stale, html, jsonOrString, redraw, runDashboard } from "./kit.js";
+import { Loader, Stale, html, redraw, runDashboard } from "./kit.js";
 import { QueueList } from "./list.js";
+import { MESSAGE_FIELDS, readMessage } from "./message_form.js";
 import { RingAndNodes, countLeaderless, nameOf } from "./nodes.js";
 import { Topics } from "./topics.js";
 import { Traffic } from "./traffic.js";
@@ -36,7 +37,7 @@ class QueuePage {
       this.#ring = await session.request("ring");
       return 450;
     });
-    this.#nodesLoader = new Loader(session, () => this.#loadNodes());
+    this.#nodesLoader = new Loader(session, (isCurrent) => this.#loadNodes(isCurrent));
     addEventListener("hashchange", () => this.#openFromUrl(), { signal: session.signal });
     this.#openFromUrl();
   }
@@ -50,7 +51,8 @@ class QueuePage {
     const replication = JSON.stringify(data.replication);
     if (kind !== "figures" || replication !== this.#lastReplication || ++this.#eventCount % RING_REFRESH_EVENTS === 0) this.#ringLoader.soon();
     if (kind === "figures") this.#lastReplication = replication;
-    this.#nodesLoader.soon();
+    if (kind === "peer_down") this.#nodesLoader.now(); // The banner must not claim that a dead node's queues are served.
+    else this.#nodesLoader.soon();
   }
 
   /** The loader of the view on display. */
@@ -59,8 +61,9 @@ class QueuePage {
   }
 
   /** Reload the nodes' status, and the queues if a node reports that its queues have changed. */
-  async #loadNodes() {
+  async #loadNodes(isCurrent) {
     const { nodes } = await this.#session.request("nodes");
+    if (!isCurrent()) return 0;
     this.#nodes = nodes;
     this.#history.record(countLeaderless(this.#ring) ? {} : Object.fromEntries(nodes.filter(({ status }) => status).map(({ id, status }) => [id, {
       gauges: { messages: status.messages },
@@ -102,13 +105,13 @@ class QueuePage {
       title: queue ? `Send a message to ${queue}` : "Send a message",
       fields: [
         ...(queue ? [] : [{ name: "queue", label: "Queue", required: true }]),
-        { name: "body", label: "Body", lines: true, required: true, hint: "Input that is not valid JSON is sent as a string." },
+        ...MESSAGE_FIELDS,
         { name: "delay", label: "Delay in seconds", type: "number", value: "0" },
       ],
       action: "Send",
       settled: () => this.#viewLoader.now(),
       submit: async (form) => {
-        const body = { queue: queue ?? form.queue, body: jsonOrString(form.body), delay_ms: Math.round(1000 * form.delay) };
+        const body = { queue: queue ?? form.queue, ...readMessage(form), delay_ms: Math.round(1000 * form.delay) };
         const { id } = await this.#session.request("produce", { method: "POST", body });
         return `Stored in ${body.queue} as ${id}`;
       },
@@ -118,11 +121,12 @@ class QueuePage {
   render() {
     const [ring, nodes] = [this.#ring, this.#nodes];
     const { hasResult, isSilent, isReady } = this.#session.readiness;
-    const view = this.#detail?.render((addr) => nameOf(ring, addr), (queue) => this.#send(queue)) ?? html`
+    const { permissions } = this.#list.overview;
+    const view = this.#detail?.render(permissions, (addr) => nameOf(ring, addr), (queue) => this.#send(queue)) ?? html`
       <${Traffic} history=${this.#history} scope="Cluster" depths=${[{ label: "Stored", value: "messages" }]} />
       ${this.#list.render(() => this.#send())}
       ${ring && html`<${RingAndNodes} ring=${ring} nodes=${nodes} />`}
-      ${this.#topics.render()}`;
+      ${this.#topics.render(permissions)}`;
     return {
       node: nodes[0]?.id,
       health: assessHealth(ring, nodes, isReady),

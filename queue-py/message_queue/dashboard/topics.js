@@ -1,15 +1,26 @@
 // The dashboard's list of topics and their subscriptions, with the actions that change them.
 
-import { Conflict, JsonText, Loader, Table, formatJson, formatNumber, html, jsonOrString, pluralize } from "./kit.js";
+import { Conflict, Loader, Table, formatJson, formatNumber, html, pluralize } from "./kit.js";
+import { MESSAGE_FIELDS, optionalJson, readMessage } from "./message_form.js";
+import { Denied, lacks } from "./permissions.js";
 
 const RELOAD_MS = 1900;
 
 const topicPath = (topic) => `topics/${encodeURIComponent(topic)}`;
 const subscriptionPath = (topic, queue) => `${topicPath(topic)}/subscriptions/${encodeURIComponent(queue)}`;
-/** Return an optional JSON field of a dialog. The node rejects JSON that is not an object. */
-const optionalJson = (text, label) => (text.trim() ? new JsonText(text, label) : null);
 const formatFilter = ({ filter }) => (filter === "null" ? "" : formatJson(filter, { isIndented: false }));
 const describePending = (count) => (count ? ` ${pluralize(count, "pending message")} will be lost.` : "");
+const describeDiscarded = (count) => (count ? `, and discarded ${pluralize(count, "pending message")}` : "");
+
+/** Describe a subscription that the user is about to replace. */
+function describeSubscription(old) {
+  const hasSnsAttributes = old.must_exist || Object.keys(old.attributes).length > 0;
+  return [
+    formatFilter(old) ? `the filter ${formatFilter(old)}.` : "no filter.",
+    old.envelope && "It keeps its SNS envelopes.",
+    hasSnsAttributes && "It loses its other SNS attributes.",
+  ].filter(Boolean).join(" ");
+}
 
 /** The topics of the cluster. `onPublish()` is called after each publish. */
 export class Topics {
@@ -28,9 +39,9 @@ export class Topics {
     });
   }
 
-  /** Return the subscriptions of a topic in the latest listing. */
-  subscriptionsOf(topic) {
-    return this.#listing?.topics.find((row) => row.topic === topic)?.subscriptions ?? [];
+  /** Return a topic's row of the latest listing. It has no subscriptions if the topic is missing. */
+  #find(topic) {
+    return this.#listing?.topics.find((row) => row.topic === topic) ?? { subscriptions: [] };
   }
 
   /** Show a dialog, and reload the topics for its counts and after each attempt. */
@@ -52,8 +63,8 @@ export class Topics {
       submit: async ({ topic, queue, filter }, confirmed) => {
         const body = { filter: optionalJson(filter, "The filter") };
         const old = await this.#findSubscription(topic, queue);
-        const description = old && `${formatFilter(old) ? `the filter ${formatFilter(old)}` : "no filter"}${old.envelope ? " and SNS envelopes, which it keeps" : ""}`;
-        if (old && description !== confirmed) throw new Conflict(`${queue} already subscribes to ${topic}, with ${description}.`, "Replace filter", description);
+        const description = old && describeSubscription(old);
+        if (old && description !== confirmed) throw new Conflict(`${queue} already subscribes to ${topic}, with ${description}`, "Replace filter", description);
         await this.#session.request(subscriptionPath(topic, queue), { method: "PUT", body: { ...body, envelope: old?.envelope } });
         return `Subscribed ${queue} to ${topic}`;
       },
@@ -68,15 +79,15 @@ export class Topics {
   }
 
   #unsubscribe(topic, queue) {
-    const countPending = () => this.subscriptionsOf(topic).find((subscription) => subscription.queue === queue)?.pending;
+    const countPending = () => this.#find(topic).subscriptions.find((subscription) => subscription.queue === queue)?.pending;
     this.#openDialog({
       title: `Unsubscribe ${queue} from ${topic}?`,
       text: () => `The queue keeps the messages that it has received.${describePending(countPending())}`,
       action: "Unsubscribe",
       danger: true,
       submit: async () => {
-        await this.#session.request(subscriptionPath(topic, queue), { method: "DELETE" });
-        return `Unsubscribed ${queue} from ${topic}`;
+        const { messages } = await this.#session.request(subscriptionPath(topic, queue), { method: "DELETE" });
+        return `Unsubscribed ${queue} from ${topic}${describeDiscarded(messages)}`;
       },
     });
   }
@@ -85,15 +96,15 @@ export class Topics {
     this.#openDialog({
       title: `Delete ${topic}?`,
       text: () => {
-        const subscriptions = this.subscriptionsOf(topic);
-        const pending = subscriptions.reduce((sum, subscription) => sum + subscription.pending, 0);
-        return `This removes the topic and its ${pluralize(subscriptions.length, "subscription")}. The queues keep the messages that they have received.${describePending(pending)}`;
+        const { subscriptions, hidden_subscriptions: hiddenCount = 0, hidden_pending: hiddenPending = 0 } = this.#find(topic);
+        const pending = subscriptions.reduce((sum, subscription) => sum + subscription.pending, hiddenPending);
+        return `This removes the topic and its ${pluralize(subscriptions.length + hiddenCount, "subscription")}. The queues keep the messages that they have received.${describePending(pending)}`;
       },
       action: "Delete topic",
       danger: true,
       submit: async () => {
-        await this.#session.request(topicPath(topic), { method: "DELETE" });
-        return `Deleted ${topic}`;
+        const { messages } = await this.#session.request(topicPath(topic), { method: "DELETE" });
+        return `Deleted ${topic}${describeDiscarded(messages)}`;
       },
     });
   }
@@ -101,13 +112,10 @@ export class Topics {
   #publish(topic) {
     this.#openDialog({
       title: `Publish a message to ${topic}`,
-      fields: [
-        { name: "body", label: "Body", lines: true, required: true, hint: "Input that is not valid JSON is sent as a string." },
-        { name: "headers", label: "Headers", hint: 'Optional. A JSON object, such as {"kind": "order"}.' },
-      ],
+      fields: MESSAGE_FIELDS,
       action: "Publish",
       submit: async (form) => {
-        const body = { topic, body: jsonOrString(form.body), headers: optionalJson(form.headers, "The text of the headers") };
+        const body = { topic, ...readMessage(form) };
         const { copies } = await this.#session.request("publish", { method: "POST", body });
         this.#onPublish();
         return `Published to ${pluralize(copies, "queue")}`;
@@ -115,7 +123,7 @@ export class Topics {
     });
   }
 
-  #renderSubscription(topic, subscription) {
+  #renderSubscription(topic, subscription, permissions) {
     const { queue, pending } = subscription;
     const filter = formatFilter(subscription);
     return html`
@@ -123,29 +131,38 @@ export class Topics {
         <a href="#${encodeURIComponent(queue)}">${queue}</a>
         ${filter && html`<code>${filter}</code>`}
         ${pending > 0 && html`<span class="tag warn">${formatNumber(pending)} pending</span>`}
-        <button class="plain" aria-label="Unsubscribe ${queue} from ${topic}" onClick=${() => this.#unsubscribe(topic, queue)}>Unsubscribe…</button>
+        <button class="plain" aria-label="Unsubscribe ${queue} from ${topic}" disabled=${lacks(permissions, "receive")}
+          onClick=${() => this.#unsubscribe(topic, queue)}>Unsubscribe…</button>
       </li>`;
   }
 
+  #renderSubscriptions({ topic, subscriptions, hidden_subscriptions: hiddenCount }, permissions) {
+    if (!subscriptions.length && !hiddenCount) return html`<span class="soft">None, so messages are discarded</span>`;
+    return html`
+      <ul class="subscriptions">
+        ${subscriptions.map((subscription) => this.#renderSubscription(topic, subscription, permissions))}
+        ${hiddenCount && html`<li class="soft">${pluralize(hiddenCount, "queue")} that this token may not use</li>`}
+      </ul>`;
+  }
+
   /** Return the section that lists the topics. */
-  render() {
+  render(permissions) {
     const { topics, complete } = this.#listing ?? { topics: [], complete: true };
     const textOf = ({ topic, subscriptions }) => [topic, ...subscriptions.map(({ queue }) => queue)].join("\n");
     return html`
       <section aria-labelledby="topics">
         <div class="head"><h2 id="topics">Topics</h2>
-          <span class="right"><button onClick=${() => this.#subscribe()}>Subscribe a queue…</button></span>
+          <span class="right"><button disabled=${lacks(permissions, "receive")} onClick=${() => this.#subscribe()}>Subscribe a queue…</button></span>
         </div>
+        <${Denied} permissions=${permissions} actions=${{ send: "publish", receive: "change subscriptions", admin: "delete topics" }} />
         ${!complete && html`<p class="warn">Some topics may be missing, because their owner is unavailable.</p>`}
         <${Table} label="topics" rows=${topics} isLoaded=${this.#listing !== null} keyOf=${({ topic }) => topic} textOf=${textOf} empty="No topics yet. Subscribing a queue creates one." columns=${[
           { title: "Topic", name: true, cell: ({ topic }) => topic },
-          { title: "Subscribed queues", name: true, cell: ({ topic, subscriptions }) => (subscriptions.length
-            ? html`<ul class="subscriptions">${subscriptions.map((subscription) => this.#renderSubscription(topic, subscription))}</ul>`
-            : html`<span class="soft">None, so messages are discarded</span>`) },
+          { title: "Subscribed queues", name: true, cell: (row) => this.#renderSubscriptions(row, permissions) },
           { title: "Actions", cell: (row) => html`
             <span class="actions">
-              <button aria-label="Publish to ${row.topic}" onClick=${() => this.#publish(row.topic)}>Publish…</button>
-              <button aria-label="Delete ${row.topic}" onClick=${() => this.#delete(row.topic)}>Delete…</button>
+              <button aria-label="Publish to ${row.topic}" disabled=${lacks(permissions, "send")} onClick=${() => this.#publish(row.topic)}>Publish…</button>
+              <button aria-label="Delete ${row.topic}" disabled=${lacks(permissions, "admin")} onClick=${() => this.#delete(row.topic)}>Delete…</button>
             </span>` },
         ]} />
       </section>`;

@@ -129,7 +129,9 @@ async def test_queue_list_sorts_and_searches_on_phone(visitor: Visitor, cluster:
     await page.get_by_role("button", name="Show all").click()
     await expect(page.locator("pre").first).to_contain_text("the end")
     await page.get_by_role("button", name="Show more").click()
-    await expect(page.get_by_text("The first 100 of 101.")).to_have_text("The first 100 of 101.")
+    await expect(page.get_by_text("The first 100 of 101.")).to_have_text(
+        "The first 100 of 101. A search covers only these. message-queue peek lists up to 1,000."
+    )
 
 
 @pytest.mark.parametrize("nodes", [1, 3])
@@ -214,11 +216,7 @@ async def test_dashboard_with_token_many_queues_and_reconnect(
         await expect(page.locator("pre")).to_have_text("9876")
         await expect(page.get_by_text("led by alone; no other replica")).to_be_visible()
 
-        visitor.expect_error("403")
-        await page.get_by_role("button", name="Purge…").click()
-        await page.get_by_role("button", name="Purge queue").click()
-        await expect(page.get_by_role("alert")).to_contain_text("Insufficient permissions")
-        await page.get_by_role("button", name="Cancel").click()
+        await expect(page.get_by_role("button", name="Purge…")).to_be_disabled()
 
         visitor.expect_error("net::ERR_")
         visitor.expect_error("503")  # Returned while the node recovers.

@@ -3,6 +3,7 @@
 import asyncio
 import json
 import re
+from contextlib import asynccontextmanager
 
 import pytest
 import pytest_asyncio
@@ -10,6 +11,7 @@ import pytest_asyncio
 from message_queue.core.ids import message_uuid
 from queue_support.nodes import wait_until_balanced
 from queue_support.ring_cluster import bootstrapped, post_with_retry
+from queue_support.stream_client import StreamClient
 
 pytest_plugins = ("testkit.browser",)
 pytestmark = [pytest.mark.cluster, pytest.mark.full, pytest.mark.asyncio(loop_scope="session")]
@@ -33,6 +35,36 @@ async def hold(cluster, queue):
         return (await client.get(f"/consume?queue={queue}&wait_ms=9000&visibility_ms=600000")).json
 
 
+@asynccontextmanager
+async def hang(cluster, queue):
+    """Hold a message as a hung Python worker does, which renews a short lease in the background."""
+    async with StreamClient(cluster, 0, **{"X-Consumer": MARKUP}) as stream:
+        await stream.send(
+            {"op": "subscribe", "cid": "s", "queue": queue, "credit": 1, "consumer": 1}
+        )
+        [message] = await stream.messages(1)
+        lease = {"message_id": message["id"], "receipt": message["receipt"]}
+
+        async def renew():
+            while True:
+                await asyncio.sleep(2)
+                await post_with_retry(cluster, 0, "/extend", lease | {"visibility_ms": 30_000})
+
+        async with asyncio.TaskGroup() as tasks:
+            renewal = tasks.create_task(renew())
+            yield message
+            renewal.cancel()
+
+
+@pytest_asyncio.fixture(loop_scope="session")
+async def hung_message(cluster):
+    """The first message of the queue `grouped`. The only message of `quiet` hangs too."""
+    await produce(cluster, "grouped", 200, group_id="customer-4", headers={"urgent": True})
+    await produce(cluster, "quiet", 1)
+    async with hang(cluster, "grouped") as message, hang(cluster, "quiet"):
+        yield message
+
+
 async def nack(cluster, message, **fields):
     lease = {"message_id": message["id"], "receipt": message["receipt"]}
     await post_with_retry(cluster, 0, "/nack", lease | fields)
@@ -54,19 +86,21 @@ async def test_failing_group_raises_the_banner_until_its_message_is_removed(visi
     await page.get_by_role("button", name="Delayed 1").click()
     rows = page.get_by_role("table", name="messages").locator("tbody tr")
     await expect(rows).to_contain_text([MARKUP])
+    note = page.get_by_role("note", name="Blocked group")
+    await expect(note).to_contain_text(f"order-17 waits for message {head['id']}")
+    await expect(note).to_contain_text(f"6 failed attempts. The last reason was {MARKUP}.")
+    await note.get_by_role("button", name="Delete this message…").click()
+    await page.get_by_role("button", name="Delete message").click()
+    await expect(note).to_have_count(0)
+    await expect(page.get_by_role("button", name="Ready 1")).to_be_visible()
+    await expect(banner).not_to_contain_text("has failed")
     async with cluster.client(0) as client:
-        await client.request("DELETE", f"/queues/failing/messages/{head['id']}")
-        await expect(banner).not_to_contain_text("has failed")
         await client.request("DELETE", "/queues/failing")
 
 
-async def test_blocked_group_is_explained_and_raises_the_banner(visitor, cluster):
+async def test_blocked_group_is_explained_and_raises_the_banner(visitor, cluster, hung_message):
     from playwright.async_api import expect
 
-    await produce(cluster, "grouped", 200, group_id="customer-4", headers={"urgent": True})
-    first = await hold(cluster, "grouped")
-    await produce(cluster, "quiet", 1)
-    await hold(cluster, "quiet")
     page = await visitor.open(cluster.url(1, "/#grouped"))
     rows = page.get_by_role("table", name="messages").locator("tbody tr")
     await expect(rows.first).to_contain_text(re.compile("customer-4.*urgent: true"))
@@ -74,8 +108,9 @@ async def test_blocked_group_is_explained_and_raises_the_banner(visitor, cluster
     await expect(page.get_by_role("figure", name="Messages")).to_contain_text("Ready 199")
     await page.get_by_role("button", name="In flight 1").click()
     await expect(rows).to_contain_text([MARKUP])
-    await expect(rows).to_contain_text([message_uuid(first["id"])])
+    await expect(rows).to_contain_text([message_uuid(hung_message["id"])])
     await expect(page.get_by_role("button", name="Purge…")).to_be_disabled()
+    await expect(page.get_by_text("it removes the messages in every state")).to_be_visible()
 
     banner = page.get_by_role("region", name="Health")
     await expect(banner).to_contain_text("Needs attention. grouped has 199", timeout=90_000)
@@ -102,6 +137,7 @@ async def test_rows_of_a_shared_dead_letter_queue_are_handled_one_by_one(visitor
     await expect(rows).to_contain_text([MARKUP] * 6)
     await expect(page.get_by_role("button", name="Purge…")).to_be_disabled()
     await expect(rows.filter(has_text="mail-").get_by_role("button")).to_have_count(0)
+    await expect(rows.filter(has_text="mail-")).to_contain_text(["from another queue"] * 3)
 
     await rows.filter(has_text="orders-1").get_by_role("button", name="Delete").click()
     await page.get_by_role("button", name="Delete message").click()

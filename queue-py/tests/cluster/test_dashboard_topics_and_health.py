@@ -10,6 +10,11 @@ from testkit.browser import Visitor
 
 pytest_plugins = ("testkit.browser",)
 pytestmark = [pytest.mark.cluster, pytest.mark.full, pytest.mark.asyncio(loop_scope="session")]
+RECORD_TEXTS = """element => {
+    window.texts = [];
+    new MutationObserver(() => texts.push(element.textContent))
+        .observe(element, {subtree: true, childList: true, characterData: true});
+}"""
 
 
 async def test_topics_can_be_subscribed_published_and_deleted(
@@ -59,8 +64,11 @@ async def test_banner_follows_an_outage(visitor: Visitor, tmp_path: Path) -> Non
         await expect(banner).to_contain_text("Healthy")
         cluster.kill(1)
         await expect(banner).to_contain_text("Degraded. All queues are served, but node1")
+        await banner.evaluate(RECORD_TEXTS)
         cluster.kill(2)
         await expect(banner).to_contain_text("Unavailable. There is no quorum")
+        texts = await page.evaluate("window.texts")
+        assert not [text for text in texts if "node2" in text and "All queues are served" in text]
         await expect(page.locator("#ring + span")).to_have_text("64 of 64 partitions have no owner")
         await expect(page.get_by_text("missing from this list")).to_be_visible()
         await cluster.start_all()
