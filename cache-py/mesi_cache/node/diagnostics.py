@@ -14,7 +14,7 @@ from mesi_cache.core.cache.table import MESI_LETTER
 from mesi_cache.core.directory.entry import DirectoryEntry
 from mesi_cache.core.machine import Machine
 from mesi_cache.core.membership.members import first_url
-from mesi_cache.core.records import Record
+from mesi_cache.core.records import Record, is_expired
 from mesi_cache.core.sequence import counter_of, epoch_of
 from mesi_cache.core.step import Unavailable
 from mesi_cache.metrics import Metrics
@@ -186,7 +186,7 @@ class Diagnostics:
     async def _describe_local_key(self, key: str) -> DirectoryResponse | Unavailable:
         """Describe `key` from its directory entry, or from main memory if it is not loaded.
 
-        A deleted or absent key has version 0, as it does for clients.
+        A deleted, expired or absent key has version 0, as it does for clients.
         """
         if not self._machine.can_serve_as_home(now_ms()):
             return Unavailable(True, "The key's home is not serving at the moment")
@@ -198,6 +198,8 @@ class Diagnostics:
                 return Unavailable(True, f"The store is unavailable: {record}")
         else:
             record = entry.record
+        if record is not None and is_expired(record, self._memory.clock.now_ms()):
+            record = None
         return _describe_entry(
             key, self._machine.id_of(self._machine.settings.me), entry, record, self._machine.id_of
         )
