@@ -6,7 +6,7 @@ Start at `machine.py`, which connects these parts:
                       the eviction of lines by LRU or S3-FIFO (`slots.py`).
     directory/        A home's transactions, restarts and expiry (`controller.py`). Exactly-once
                       writes and retries are in `applied.py`, `idempotency.py` and
-                      `write_sessions.py`.
+                      `write_sessions.py`. `invalidations.py` serves only the dashboard.
     replication/      Backups, failover, member leases, broken links, and slow or full disks.
     membership/       Joins and leaves (`change.py`).
     near/             The copies in clients' near caches.

@@ -6,6 +6,8 @@ an `Activity` message. A report contains only the net change of each line, and h
 
 A member responds to the first `Watch` with its counters at once, and the node publishes them as
 soon as all connected members have responded. A new dashboard therefore waits for no interval.
+The counters come with the member's latest invalidations, which it lists even while no dashboard is
+open. Every dashboard therefore shows the same list, whenever it was opened.
 
 `GET /events` always streams the state changes of this node's lines and peer connections. It sends
 the cluster-wide `lines` and `nodes` events only if its `kinds` parameter lists them.
@@ -15,7 +17,7 @@ import asyncio
 from collections.abc import AsyncIterator, Callable, Iterable, Sequence
 from heapq import nsmallest
 
-from msgspec.structs import asdict
+from msgspec.structs import asdict, replace
 
 from mesi_cache.api.cluster_responses import CopiesResponse, KeyCopies, MembersResponse
 from mesi_cache.clock import now_ms
@@ -37,6 +39,7 @@ from mesi_cache.transport.wire import (
     Watch,
 )
 from mesi_cache.vendor.nodekit.http.events import EventHub
+from mesi_cache.vendor.nodekit.peers.cluster_clock import ClusterClock
 
 REPORT_INTERVAL_S = 0.25
 STATS_INTERVAL_S = 1.0
@@ -58,7 +61,7 @@ class ChangeBuffer:
     def add(self, node: str, key: str, before: str, after: str, by: str = "") -> None:
         """Record a change, and merge it with any earlier change of the same line.
 
-        `by` is the node whose write invalidated the line, if any.
+        `by` is the node whose request invalidated the line, if any.
         """
         earlier = self._changes.get((node, key))
         if earlier is not None:
@@ -98,6 +101,7 @@ class ClusterView:
         members: Callable[[], MembersResponse],
         peers: Peers,
         queries: Queries,
+        clock: ClusterClock,
     ) -> None:
         self._id = node_id
         self._machine = machine
@@ -106,6 +110,7 @@ class ClusterView:
         self._members = members
         self._peers = peers
         self._queries = queries
+        self._clock = clock
         self._local_buffer = ChangeBuffer()  # Changes on all nodes, for local dashboards.
         self._idle_timer: asyncio.TimerHandle | None = None  # Fires when no dashboard is open.
         self._peer_stats: dict[str, NodeStats] = {}  # By member name.
@@ -235,6 +240,11 @@ class ClusterView:
             disk_eviction_age_ms=(
                 now_ms() - self._metrics.disk_eviction_ms if self._metrics.disk_evictions else None
             ),
+            invalidations=[
+                replace(invalidation, at_ms=self._clock.to_unix_ms(invalidation.at_ms))
+                for invalidation in self._machine.directory.invalidations
+                if not invalidation.key.startswith(RESERVED_PREFIX)
+            ],
         )
 
     # --- GET /copies ---

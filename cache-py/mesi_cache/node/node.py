@@ -183,6 +183,7 @@ class NodeDriver(ClientCalls):
             self.membership.describe,
             peers,
             queries,
+            memory.clock,
         )
         self._failover = Failover(machine, memory, executor, peers)
         self._disk_monitor = DiskMonitor(machine, memory, executor, self._failover)

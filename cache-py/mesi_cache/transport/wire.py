@@ -7,6 +7,7 @@ from typing import Literal
 
 import msgspec
 
+from mesi_cache.core.directory.invalidations import Invalidation
 from mesi_cache.core.messages import Message
 
 
@@ -65,7 +66,7 @@ class Watch(msgspec.Struct, frozen=True, array_like=True, tag="Watch"):
 
 
 class LineChange(msgspec.Struct, frozen=True):
-    """A change of a line's MESI state. `by` is the node whose write invalidated the line."""
+    """A change of a line's MESI state. `by` is the node whose request invalidated the line."""
 
     node: str
     key: str
@@ -103,6 +104,8 @@ class NodeStats(msgspec.Struct, frozen=True):
     near_hits: int
     clock_ms: float  # The node's monotonic clock.
     disk_eviction_age_ms: float | None  # Since it last evicted for lack of disk space.
+    # Those that the node has made as a home, newest first. A node of 0.8.0 does not send the field.
+    invalidations: list[Invalidation] | None = None
 
 
 class Activity(msgspec.Struct, frozen=True, array_like=True, tag="Seen"):

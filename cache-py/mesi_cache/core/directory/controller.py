@@ -26,13 +26,14 @@ because only the home tracks leases. The number of transient states in the reque
 """
 
 import heapq
-from collections import OrderedDict
+from collections import OrderedDict, deque
 from collections.abc import Callable, Iterable, Mapping
 
 from mesi_cache.core.counters import Counters
 from mesi_cache.core.directory.applied import AppliedOperations
 from mesi_cache.core.directory.entry import Copy, DirectoryEntry, QueuedRequest
 from mesi_cache.core.directory.idempotency import IdempotencyTable
+from mesi_cache.core.directory.invalidations import MAX_INVALIDATIONS, Invalidation, find_cause
 from mesi_cache.core.directory.outcomes import RecordedOutcomes
 from mesi_cache.core.directory.table import BUSY, STABLE, TABLE, Action, Event, State
 from mesi_cache.core.directory.write_sessions import CANCELED, marker_name, session_key
@@ -90,6 +91,7 @@ class Directory:
         accepts_deletes: Whether deletes are exempt from that, because they free a full disk.
         backup_block_reason: Returns why a key's backup cannot log writes, or "". It is None in view
             0, where outcomes are also recorded without their key.
+        invalidations: The latest invalidations since the node started, newest first.
     """
 
     def __init__(
@@ -129,6 +131,7 @@ class Directory:
         self.accepts_deletes = False
         self.outcomes = RecordedOutcomes(applied, idempotency)
         self.backup_block_reason: Callable[[str], str] | None = None
+        self.invalidations = deque[Invalidation](maxlen=MAX_INVALIDATIONS)
         self.reset(epoch, grants_from_ms, possible_holders)
 
     def reset(self, epoch: int, grants_from_ms: float, possible_holders: Iterable[str]) -> None:
@@ -737,9 +740,26 @@ class Directory:
             entry.copies[source].state = "S"
         else:
             entry.copies.pop(source, None)
+            entry.invalidated += (source,)
         if not entry.awaiting_ack:
+            previous_record = entry.record
             self._fire(step, entry, Event.SHARED if entry.copies else Event.FREE)
+            self._record_invalidation(step, entry, previous_record)
             self._advance(step, entry)
+
+    def _record_invalidation(self, step: Step, entry: DirectoryEntry, previous: Record) -> None:
+        """List the copies that the current request has invalidated. Call this after resuming it."""
+        request, members, entry.invalidated = entry.current, entry.invalidated, ()
+        if request is not None and members:
+            invalidation = Invalidation(
+                entry.key,
+                find_cause(request.message, previous, entry.record, step.cluster_ms),
+                self._node_id(request.source),
+                sorted(map(self._node_id, members)),
+                entry.record.version,
+                int(step.cluster_ms),
+            )
+            self.invalidations.appendleft(invalidation)
 
     def _remove_restarted_holders(self, step: Step, entry: DirectoryEntry) -> None:
         """Remove the copies of members that have restarted since the grant."""

@@ -40,7 +40,17 @@ class DirectoryEntry:
     * `queue` has at most one request per member.
     """
 
-    __slots__ = ("awaiting_ack", "copies", "current", "key", "queue", "record", "sequence", "state")
+    __slots__ = (
+        "awaiting_ack",
+        "copies",
+        "current",
+        "invalidated",
+        "key",
+        "queue",
+        "record",
+        "sequence",
+        "state",
+    )
 
     def __init__(self, key: str) -> None:
         self.key = key
@@ -52,3 +62,5 @@ class DirectoryEntry:
         self.sequence = 0  # Of the latest revocation, or 0 if there was none.
         # Member that has not acknowledged the revocation -> end of its lease.
         self.awaiting_ack: dict[str, float] = {}
+        # The members that have lost their copy to the revocation in progress. Only for reporting.
+        self.invalidated: tuple[str, ...] = ()
