@@ -37,6 +37,7 @@ from mesi_cache.errors import ListingUnsupportedError
 from mesi_cache.explain import describe_response
 from mesi_cache.metrics import Metrics
 from mesi_cache.vendor.nodekit.config.cluster_secret import SECRET_HEADER, ClusterSecret
+from mesi_cache.vendor.nodekit.http.auth import Tokens
 from mesi_cache.vendor.nodekit.http.errors import ApiError
 from mesi_cache.vendor.nodekit.http.json_body import convert_query
 from mesi_cache.vendor.nodekit.http.request import Request, parse_query
@@ -68,6 +69,7 @@ class Handlers:
         metrics: Receives request latencies.
         scheme: "http" or "https", used to complete member addresses.
         secret: The cluster secret, which is required for membership changes.
+        tokens: The valid tokens, or None if the node requires none.
         has_http_origin: Whether the store accepts only keys that are safe as URL paths.
         offload_parsing: Whether a child process may parse large bodies. Embedded nodes disable it.
         log_level: The level at which reads and writes of single keys are logged.
@@ -80,6 +82,7 @@ class Handlers:
         scheme: str,
         secret: ClusterSecret | None,
         *,
+        tokens: Tokens | None = None,
         has_http_origin: bool = False,
         offload_parsing: bool = False,
         log_level: int = logging.INFO,
@@ -91,6 +94,7 @@ class Handlers:
         self._metrics = metrics
         self._scheme = scheme
         self._secret = secret
+        self._tokens = tokens
 
     def _to_stored_key(self, key: str, field: str = "key") -> str:
         """Return the stored form of a key, or raise a 400 `ApiError` if the store rejects it."""
@@ -349,9 +353,11 @@ class Handlers:
     async def copies(self, request: Request) -> None:
         """Handle `GET /copies`."""
         params = convert_query(request.query(), schemas.CopiesQuery)
-        request.respond(
-            msgspec.json.encode(await self._service.copies(params.search, params.after))
-        )
+        body = await self._service.copies(params.search, params.after)
+        if self._tokens is not None:
+            token = self._tokens.check(request.headers.get("Authorization"), "read")
+            body.may_write = token.allows("write")
+        request.respond(msgspec.json.encode(body))
 
     # --- Membership ---
 
