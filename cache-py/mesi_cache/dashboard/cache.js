@@ -3,6 +3,7 @@
 import { drawBackups } from "./backups.js";
 import { Copies } from "./copies.js";
 import { assessHealth, findProblems, unavailableHomes } from "./health.js";
+import { drawInvalidations } from "./invalidations.js";
 import { NodeMetrics } from "./metrics.js";
 import { html, runDashboard } from "./kit.js";
 
@@ -15,7 +16,7 @@ function createPage(session) {
       if (kind === "lines") copies.applyChanges(data);
       else {
         metrics.update(data);
-        copies.updateMembers(data);
+        copies.update(data);
       }
     },
     render: () => ({
@@ -24,7 +25,9 @@ function createPage(session) {
       problems: findProblems(metrics.figures),
       content: html`
         ${metrics.draw()}
-        ${copies.draw(metrics.nodes, unavailableHomes(metrics.backups, metrics.nodes), drawBackups(metrics.backups, metrics.nodes))}`,
+        ${copies.draw(metrics.nodes, unavailableHomes(metrics.backups, metrics.nodes), html`
+          ${drawBackups(metrics.backups, metrics.nodes)}
+          ${drawInvalidations(metrics.figures, metrics.nodes)}`)}`,
     }),
   };
 }

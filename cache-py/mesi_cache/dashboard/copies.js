@@ -1,8 +1,9 @@
 // A live table of keys by nodes. Each cell shows the MESI state of one node's copy of a key.
 // Selecting a key expands its directory entry.
 
-import { editValue, readValue } from "./editor.js";
-import { MAX_ROWS, formatJson, formatNumber, formatTime, html, ignoreLostConnection, redraw } from "./kit.js";
+import { KeyDetails } from "./details.js";
+import { editValue } from "./editor.js";
+import { Loader, MAX_ROWS, formatNumber, html, redraw } from "./kit.js";
 
 const STATE_DESCRIPTIONS = {
   M: "Modified: the only copy, written by this node",
@@ -15,7 +16,6 @@ const UNKNOWN_DESCRIPTION = "Unknown: the node is unreachable";
 const COLUMN_WIDTH_PX = 56; // Width of a node's column. Must match cache.css.
 const ARROW_MS = 1800;
 const RELOAD_MS = 3000;
-const MAX_INVALIDATIONS = 12;
 
 export class Copies {
   #session;
@@ -26,60 +26,83 @@ export class Copies {
   #searchText = "";
   #isPartial = false; // True if more keys match than the node returned.
   #memberSignature = ""; // The members' IDs and epochs, used to detect restarts.
-  #invalidations = []; // Most recent first: {key, by, from, at}
-  #opened = null; // {key, entry, read, error}. `read` is the last response to GET /read.
-  #loadDurationMs = 0;
-  #reloadTimer = 0;
+  #mayWrite = false;
+  #details = null; // The `KeyDetails` that are open.
+  #lateEvents = null; // During a load, the `lines` events that its response may not include.
+  #loader;
   #searchTimer = 0;
-  #lastRequestId = 0;
 
   constructor(session) {
     this.#session = session;
+    this.#loader = new Loader(session, (isCurrent) => this.#fetchRows(isCurrent));
   }
 
   /** Fetch the first 100 keys that match the search text. */
-  async load() {
-    const requestId = ++this.#lastRequestId;
+  load() {
+    return this.#loader.now();
+  }
+
+  async #fetchRows(isCurrent) {
     const startedMs = performance.now();
-    const response = await this.#session.request(`copies?search=${encodeURIComponent(this.#searchText)}`);
-    if (requestId !== this.#lastRequestId) return; // A newer search has superseded this one.
-    this.#rows = new Map(response.keys.map((row) => [row.key, { ...row, changeCounts: {}, arrows: [] }]));
-    this.#loadDurationMs = performance.now() - startedMs;
-    this.#total = response.total;
-    this.#answeredIds = response.answered;
+    const lateEvents = (this.#lateEvents = []);
+    try {
+      const response = await this.#session.request(`copies?search=${encodeURIComponent(this.#searchText)}`);
+      if (isCurrent()) this.#replaceRows(response, lateEvents);
+    } finally {
+      if (isCurrent()) this.#lateEvents = null;
+    }
+    return Math.max(RELOAD_MS, 10 * (performance.now() - startedMs)); // Every node scans all of its lines, however few keys match.
+  }
+
+  #replaceRows({ keys, total, answered, next, may_write }, lateEvents) {
+    const openedRow = this.#rows.get(this.#details?.key);
+    this.#rows = new Map(keys.map((row) => [row.key, { ...row, changeCounts: {}, arrows: [] }]));
+    this.#total = total;
+    this.#answeredIds = answered;
     this.#isLoaded = true;
-    this.#isPartial = response.next !== null;
-    this.#loadDetails();
-    redraw();
+    this.#isPartial = next !== null;
+    this.#mayWrite = may_write !== false; // Behind a proxy, the response can come from a node of 0.8.0.
+    if (openedRow) this.#findOrCreateRow(openedRow.key, openedRow.home);
+    for (const event of lateEvents) this.#updateRows(event);
   }
 
   /** Handle a `lines` event, which lists state changes of copies. */
-  applyChanges({ changes, homes, more }) {
+  applyChanges(event) {
+    this.#lateEvents?.push(event);
+    this.#updateRows(event);
+    if (this.#details && Object.hasOwn(event.homes, this.#details.key)) this.#details.refresh();
+    // The event omitted some changes, or the number of keys beyond the table may have changed.
+    if (event.more || this.#isPartial) this.#loader.soon();
+  }
+
+  #updateRows({ changes, homes }) {
     for (const { node, key, after, by } of changes) {
       const row = this.#findOrCreateRow(key, homes[key]);
-      if (by) this.#recordInvalidation(key, by, node, row);
       if (!row) continue;
+      if (by) showArrow(row, { by, from: node });
       row.copies[node] = after;
       row.changeCounts[node] = (row.changeCounts[node] ?? 0) + 1;
     }
-    if (this.#opened && homes[this.#opened.key]) this.#loadDetails();
-    // The event omitted some changes, or the number of keys beyond the table may have changed.
-    if (more || this.#isPartial) this.#scheduleReload();
+    this.#dropUncachedRows();
   }
 
-  /** Handle a `nodes` event. Reload after a restart, a failover or a membership change, which drop lines. */
-  updateMembers({ members, figures }) {
+  /** Handle a `nodes` event, which arrives every second. */
+  update({ members, figures }) {
+    // A restart, a failover and a membership change drop lines without an event.
     const signature = members.map(({ id }) => `${id} ${figures[id]?.epoch}`).join();
-    if (this.#memberSignature && this.#memberSignature !== signature) this.#scheduleReload();
-    if (members.some(({ id, connected }) => connected && !this.#answeredIds.includes(id))) this.#scheduleReload();
+    if (this.#memberSignature && this.#memberSignature !== signature) this.#loader.soon();
+    if (members.some(({ id, connected }) => connected && !this.#answeredIds.includes(id))) this.#loader.soon();
     this.#memberSignature = signature;
+    this.#dropUncachedRows();
+    // An owner's write and an expiry change the version, but no state of a copy.
+    if (this.#details?.key === this.#searchText || this.#rows.has(this.#details?.key)) this.#details.refresh();
   }
 
-  #scheduleReload() {
-    this.#reloadTimer ||= setTimeout(async () => {
-      this.#reloadTimer = 0;
-      if (this.#session.state === "live") await ignoreLostConnection(this.load());
-    }, Math.max(RELOAD_MS, 10 * this.#loadDurationMs)); // Every node scans all of its lines, however few keys match.
+  /** Remove the keys without a copy. A row with an arrow stays, because the writer may report its copy later. */
+  #dropUncachedRows() {
+    for (const { key, copies, arrows } of this.#rows.values()) {
+      if (key !== this.#details?.key && arrows.length === 0 && Object.values(copies).every((state) => state === "I")) this.#rows.delete(key);
+    }
   }
 
   /** Return the row of a key, creating it if the key matches the search and is in the visible range. */
@@ -96,52 +119,9 @@ export class Copies {
     return row;
   }
 
-  /** Add an invalidation to the list and briefly show an arrow from the writer to the copy. */
-  #recordInvalidation(key, by, from, row) {
-    const newest = this.#invalidations[0];
-    if (newest?.key === key && newest.by === by && !newest.from.includes(from)) newest.from = [...newest.from, from].sort();
-    else this.#invalidations = [{ key, by, from: [from], at: Date.now() }, ...this.#invalidations].slice(0, MAX_INVALIDATIONS);
-    if (!row) return;
-    const arrow = { by, from };
-    row.arrows = [...row.arrows, arrow];
-    setTimeout(() => {
-      row.arrows = row.arrows.filter((shownArrow) => shownArrow !== arrow);
-      redraw();
-    }, ARROW_MS);
-  }
-
-  // --- Key details ---
-
   #toggleDetails(key) {
-    this.#opened = this.#opened?.key === key ? null : { key };
-    this.#loadDetails();
+    this.#details = this.#details?.key === key ? null : new KeyDetails(this.#session, key);
     redraw();
-  }
-
-  async #loadDetails() {
-    const opened = this.#opened;
-    if (!opened) return;
-    try {
-      opened.entry = await this.#session.request(`directory?key=${encodeURIComponent(opened.key)}`);
-      opened.error = "";
-    } catch (error) {
-      opened.error = error.message;
-    }
-    redraw();
-  }
-
-  async #read(opened) {
-    delete opened.read;
-    opened.read = { ...(await readValue(this.#session, opened.key)), at: Date.now() };
-    return opened.read.hit ? "Cache hit on this node" : "Cache miss: the value is now cached on this node";
-  }
-
-  /** Let the user write the key whose details are `opened`, or a new key. */
-  #write(opened) {
-    editValue(this.#session, opened, () => {
-      delete opened?.read;
-      this.#loadDetails();
-    });
   }
 
   // --- Rendering ---
@@ -149,7 +129,7 @@ export class Copies {
   #search(event) {
     this.#searchText = event.target.value;
     clearTimeout(this.#searchTimer);
-    this.#searchTimer = setTimeout(() => ignoreLostConnection(this.load()), 200);
+    this.#searchTimer = setTimeout(() => this.load(), 200);
   }
 
   /** Render the table. Copies of keys whose home is in `unavailableHomes` are marked as unusable. `aside` is shown beside it. */
@@ -163,9 +143,10 @@ export class Copies {
             <h2 id="copies">Copies</h2>
             <div class="right">
               <input type="search" aria-label="Search keys" placeholder="Search, or look up a key" value=${this.#searchText} onInput=${(event) => this.#search(event)} />
-              <button onClick=${() => this.#write()}>Write a key…</button>
+              ${this.#mayWrite && html`<button onClick=${() => editValue(this.#session)}>Write a key…</button>`}
             </div>
           </div>
+          ${this.#isLoaded && !this.#mayWrite && html`<p class="soft">This token may not write keys, because it has only the <code>read</code> right.</p>`}
           ${rows.length > 0 && html`
             <div class="scroll"><table class="grid" aria-labelledby="copies">
               <thead><tr>
@@ -174,11 +155,11 @@ export class Copies {
               </tr></thead>
               <tbody>${rows.map((row) => this.#renderRow(row, nodes, unavailableHomes.has(row.home)))}</tbody>
             </table></div>`}
-          ${rows.length === 0 && !this.#searchText && html`<p class="empty">${this.#isLoaded ? "No keys are cached. Write or read a key to create a copy." : "Loading…"}</p>`}
+          ${rows.length === 0 && !this.#searchText && html`<p class="empty">${this.#isLoaded && !this.#isPartial ? "No keys are cached. Write or read a key to create a copy." : "Loading…"}</p>`}
           ${offersLookup && html`
             <p>${rows.length === 0 && "No cached key matches. "}
-              <button class="plain" aria-expanded=${this.#opened?.key === this.#searchText} onClick=${() => this.#toggleDetails(this.#searchText)}>Look up “${this.#searchText}” in the directory</button></p>
-            ${this.#opened?.key === this.#searchText && this.#renderDetails()}`}
+              <button class="plain" aria-expanded=${this.#details?.key === this.#searchText} onClick=${() => this.#toggleDetails(this.#searchText)}>Look up “${this.#searchText}” in the directory</button></p>
+            ${this.#details?.key === this.#searchText && this.#details.draw(this.#mayWrite)}`}
           ${this.#isPartial && html`<p class="more">Showing ${rows.length} of ${this.#total > rows.length ? formatNumber(this.#total) : "the"} cached keys. Search to find the others.</p>`}
         </section>
         <div class="side">
@@ -190,19 +171,12 @@ export class Copies {
               <dt><span class="cell I unusable">S</span></dt><dd>${UNUSABLE_DESCRIPTION}</dd>
               <dt><span class="cell I">?</span></dt><dd>${UNKNOWN_DESCRIPTION}</dd></dl>
           </section>
-          <section aria-labelledby="invalidations">
-            <h2 id="invalidations">Latest invalidations</h2>
-            ${this.#invalidations.length === 0
-              ? html`<p class="soft">None since the dashboard was opened. A write invalidates the copies on other nodes.</p>`
-              : html`<ol class="invalidations">${this.#invalidations.map(({ key, by, from, at }) => html`
-                  <li key="${at} ${key} ${by}"><time class="soft">${formatTime(at)}</time> <span>${key}: a write on ${by} invalidated ${from.join(", ")}</span></li>`)}</ol>`}
-          </section>
         </div>
       </div>`;
   }
 
   #renderRow(row, nodes, isUnusable) {
-    const isOpen = this.#opened?.key === row.key;
+    const isOpen = this.#details?.key === row.key;
     return html`
       <tr key=${row.key} class=${isOpen ? "opened" : ""}>
         <th scope="row" class="name"><button class="plain" aria-expanded=${isOpen} onClick=${() => this.#toggleDetails(row.key)}>${row.key}</button></th>
@@ -214,36 +188,25 @@ export class Copies {
           return html`<td key=${id}>
             <span key=${row.changeCounts[id] ?? 0} class="cell ${isStruck ? "I unusable" : state} ${isHome ? "home" : ""} ${row.changeCounts[id] ? "state-changed" : ""}"
               title="${id}: ${isStruck ? UNUSABLE_DESCRIPTION : STATE_DESCRIPTIONS[state]}${isHome ? "; home of the key" : ""}">${state}</span>
-            ${row.arrows.filter(({ from }) => from === id).map(({ by }) => arrow(nodes.findIndex((node) => node.id === by) - column))}
+            ${row.arrows.filter(({ from }) => from === id).map(({ by }) => renderArrow(nodes.findIndex((node) => node.id === by) - column))}
           </td>`;
         })}
       </tr>
-      ${isOpen && html`<tr key="${row.key}\0" class="detail"><td colspan=${nodes.length + 1}>${this.#renderDetails()}</td></tr>`}`;
-  }
-
-  #renderDetails() {
-    const { key, entry, error, read } = this.#opened;
-    if (error) return html`<p class="bad" role="alert">${error}</p>`;
-    if (!entry) return html`<p class="soft">…</p>`;
-    const { home, owner, sharers, version, transaction } = entry;
-    return html`
-      <dl class="figures" aria-label="About ${key}">
-        <div><dt>Home</dt><dd>${home}</dd></div>
-        <div><dt>Owner</dt><dd>${owner ?? "none"}</dd></div>
-        <div><dt>Sharers</dt><dd>${sharers.join(", ") || "none"}</dd></div>
-        <div><dt>Version</dt><dd>${version || "no value"}</dd></div>
-        ${transaction && html`<div><dt>In progress</dt><dd>${transaction.request} by ${transaction.by}${transaction.waits_for.length > 0 && `, waiting for ${transaction.waits_for.join(", ")}`}</dd></div>`}
-      </dl>
-      ${read && html`<p class="soft">Version ${read.version}, read at ${formatTime(read.at)}:</p><pre>${formatJson(read.value)}</pre>`}
-      <p>
-        <button class="small" onClick=${() => this.#session.run(() => this.#read(this.#opened))}>Read on this node</button>${" "}
-        <button class="small" onClick=${() => this.#write(this.#opened)}>Write on this node…</button>
-      </p>`;
+      ${isOpen && html`<tr key="${row.key}\0" class="detail"><td colspan=${nodes.length + 1}>${this.#details.draw(this.#mayWrite)}</td></tr>`}`;
   }
 }
 
+/** Briefly show an arrow in `row`. It points from the requesting node `arrow.by` to the invalidated copy on `arrow.from`. */
+function showArrow(row, arrow) {
+  row.arrows = [...row.arrows, arrow];
+  setTimeout(() => {
+    row.arrows = row.arrows.filter((shownArrow) => shownArrow !== arrow);
+    redraw();
+  }, ARROW_MS);
+}
+
 /** Render an arrow that ends in the current cell and starts `columns` to its right (left if negative). */
-function arrow(columns) {
+function renderArrow(columns) {
   if (!columns) return null;
   const width = Math.abs(columns) * COLUMN_WIDTH_PX;
   const [from, to] = columns > 0 ? [width, 0] : [0, width];

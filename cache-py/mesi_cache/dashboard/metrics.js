@@ -20,7 +20,7 @@ export class NodeMetrics {
   figures = {}; // node ID -> its latest counters
   #cluster = new History();
   #histories = new Map(); // node ID -> History
-  #hasNearCaches = false; // Whether a client has used a near cache since the page was opened.
+  #hasNearCaches = false; // Whether a client uses a near cache, or has used one since the nodes started.
 
   /** Handle a `nodes` event, which lists the members and their current counters. */
   update({ me, members, backups, figures }) {
@@ -30,7 +30,7 @@ export class NodeMetrics {
       .map((member) => ({ ...member, id: member.id ?? member.url }))
       .sort((a, b) => a.id.localeCompare(b.id, "en", { numeric: true }));
     this.figures = figures;
-    this.#hasNearCaches ||= Object.values(figures).some((node) => node.near_clients);
+    this.#hasNearCaches = Object.values(figures).some((node) => node.near_clients || node.near_hits);
     const sources = Object.entries(figures).map(([id, node]) => [id, toSource(node)]);
     this.#cluster.record(Object.fromEntries(sources));
     this.#histories = new Map(sources.map(([id]) => [id, this.#histories.get(id) ?? new History()]));

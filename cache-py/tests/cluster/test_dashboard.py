@@ -1,6 +1,7 @@
 """Browser tests of the dashboard, against three real nodes."""
 
 import os
+import time
 from collections.abc import AsyncIterator
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
@@ -10,6 +11,7 @@ import pytest
 import pytest_asyncio
 
 from cache_support.processes import (
+    LONG_LEASE,
     argv,
     key_at,
     until,
@@ -22,11 +24,12 @@ from testkit.browser import PHONE_VIEWPORT, Visitor, tokens_file
 from testkit.cluster import Cluster, Reply
 
 if TYPE_CHECKING:
-    from playwright.async_api import Locator, Page
+    from playwright.async_api import Locator, Page, Route
 
 expect = pytest.importorskip("playwright.async_api", reason="playwright is not installed").expect
 pytest_plugins = ("testkit.browser",)
 pytestmark = [pytest.mark.cluster, pytest.mark.full, pytest.mark.asyncio(loop_scope="session")]
+LAPTOP_VIEWPORT = (1366, 768)
 HTML_INJECTION = "<img src=x onerror=document.title=1>"
 # JavaScript that copies the classes of any arrow that appears in a cell to its `data-arrow`.
 RECORD_ARROW = """cell => new MutationObserver(() => {
@@ -61,6 +64,25 @@ def cells(page: Page, key: str) -> Locator:
     return row.get_by_role("cell")
 
 
+def listed_keys(page: Page) -> Locator:
+    return page.get_by_role("table", name="Copies").get_by_role("rowheader")
+
+
+async def open_key(visitor: Visitor, cluster: Cluster, key: str, node: int = 0) -> Page:
+    """Open the dashboard of `node`, and the details of `key`."""
+    page = await visitor.open(cluster.url(node), size=LAPTOP_VIEWPORT)
+    await page.get_by_role("searchbox").fill(key)
+    await page.get_by_role("button", name=key, exact=True).click()
+    await expect(page.get_by_label(f"About {key}")).to_be_visible()
+    return page
+
+
+def invalidations(page: Page, key: str) -> Locator:
+    """Return the entries of `key` in the list of invalidations."""
+    region = page.get_by_role("region", name="Latest invalidations")
+    return region.get_by_role("listitem").filter(has_text=f"{key}:")
+
+
 async def test_shows_state_changes_and_invalidations(visitor: Visitor, cluster: Cluster) -> None:
     # If the home is another node, a lease renewal that overlaps with the downgrade makes the owner
     # drop its copy instead of keeping it shared.
@@ -78,6 +100,90 @@ async def test_shows_state_changes_and_invalidations(visitor: Visitor, cluster: 
     await expect(page.get_by_text(f"{key}: a write on nodeC invalidated nodeB")).to_be_visible()
     await write(cluster, 1, "new-city")
     await expect(cells(page, "new-city")).to_have_text(["I", "M", "I"])
+
+
+async def test_details_follow_the_writes_of_the_owner(visitor: Visitor, cluster: Cluster) -> None:
+    await write(cluster, 1, "counted")
+    page = await open_key(visitor, cluster, "counted")
+    details = page.get_by_label("About counted")
+    for version in (2, 3, 4):
+        await write(cluster, 1, "counted")
+        await expect(details).to_contain_text(f"Version{version}")
+    await request_json(cluster, 1, "/write", {"key": "counted", "value": 1, "ttl_ms": 200})
+    await expect(details).to_contain_text("Versionno value")
+
+
+async def test_new_page_lists_the_same_invalidations(visitor: Visitor, cluster: Cluster) -> None:
+    key = await key_at(cluster, home=0)
+    await write(cluster, 0, key)
+    page = await open_key(visitor, cluster, key)
+    for reader in (1, 2):
+        await request_json(cluster, reader, f"/read?key={key}")
+        await write(cluster, 0, key)
+    async with cluster.client(1) as client:
+        reply = await client.post("/cas", {"key": key, "value": 2, "expected_version": 1})
+    assert isinstance(reply, Reply)
+    assert reply.status == 409
+    await expect(invalidations(page, key).locator("span")).to_have_text(
+        [
+            f"{key}: a rejected write on nodeB invalidated nodeA",
+            f"{key}: a write on nodeA invalidated nodeC (version 3)",
+            f"{key}: a write on nodeA invalidated nodeB (version 2)",
+        ]
+    )
+    entries = await invalidations(page, key).all_text_contents()  # These include the times.
+    new_page = await visitor.open("about:blank")
+    await new_page.clock.install(time=time.time() + 3600)
+    await new_page.goto(cluster.url(2))
+    await expect(invalidations(new_page, key)).to_have_text(entries)
+
+
+@pytest_asyncio.fixture(loop_scope="session")
+async def small_node(tmp_path: Path, visitor: Visitor) -> AsyncIterator[Cluster]:
+    """A single node with two lines. Its dashboard loads the table only at first and to search."""
+    async with Cluster(argv("--capacity=2", LONG_LEASE), 1, root=tmp_path) as nodes:
+        yield nodes
+        await visitor.close()  # Close the browser before the node stops.
+
+
+async def test_evicted_keys_leave_the_table(visitor: Visitor, small_node: Cluster) -> None:
+    await write(small_node, 0, "opened")
+    await write(small_node, 0, "evicted")
+    page = await visitor.open(small_node.url(0))
+    await page.get_by_role("button", name="opened").click()
+    await write(small_node, 0, "a")
+    await write(small_node, 0, "b")
+    await expect(listed_keys(page)).to_have_text(["a", "b", "opened"])
+    await expect(cells(page, "opened")).to_have_text(["I"])
+    await page.get_by_role("button", name="opened").click()
+    await expect(listed_keys(page)).to_have_text(["a", "b"])
+
+
+async def test_slow_search_loses_no_change(visitor: Visitor, small_node: Cluster) -> None:
+    await write(small_node, 0, "other")
+    page = await visitor.open(small_node.url(0))
+    await expect(listed_keys(page)).to_have_text(["other"])
+
+    async def respond_after_a_write(route: Route) -> None:
+        response = await route.fetch()
+        await write(small_node, 0, "late")
+        await expect(listed_keys(page)).to_have_text(["late", "other"])
+        await route.fulfill(response=response)
+
+    await page.route("**/copies?search=late", respond_after_a_write)
+    await page.get_by_role("searchbox").fill("late")
+    await expect(listed_keys(page)).to_have_text(["late"])
+
+
+async def test_search_keeps_a_trailing_space(visitor: Visitor, cluster: Cluster) -> None:
+    await write(cluster, 0, "new york")
+    await write(cluster, 0, "newark")
+    page = await open_key(visitor, cluster, "newark")
+    search = page.get_by_role("searchbox")
+    await search.fill("new ")
+    await expect(listed_keys(page)).to_have_text(["new york"])
+    await search.press_sequentially("y")
+    await expect(search).to_have_value("new y")
 
 
 async def test_first_event_fills_the_node_table(visitor: Visitor, cluster: Cluster) -> None:
@@ -103,6 +209,15 @@ async def test_shows_the_copies_of_near_caches(visitor: Visitor, cluster: Cluste
             return (await row.get_by_role("cell").all_inner_texts())[:2] == ["1", "1"]
 
         await until(shows_one_copy, "the dashboard shows one client with one copy")
+
+        async def has_reported_hits() -> bool:
+            await cache.get(key)
+            return bool((await request_json(cluster, 1, "/metrics"))["near_hits"])
+
+        await until(has_reported_hits, "the client has reported its hits")
+    await expect(row.get_by_role("cell").first).to_have_text("0")
+    await page.reload()
+    await expect(row.get_by_role("cell").first).to_have_text("0")
 
 
 async def test_key_details_work_with_keyboard_on_phone(visitor: Visitor, cluster: Cluster) -> None:
@@ -161,6 +276,105 @@ async def test_write_spares_a_value_that_is_newer_than_the_displayed_one(
     assert (await request_json(cluster, 2, "/read?key=flag"))["value"] == "mine"
 
 
+async def edit(page: Page, *, reads: bool = True) -> Locator:
+    """Open the dialog for the key whose details are open, and return its input for the value."""
+    if reads:
+        await page.get_by_role("button", name="Read on this node").click()
+        await expect(page.locator("pre")).to_be_visible()
+    await page.get_by_role("button", name="Write on this node").click()
+    return page.get_by_label("Value", exact=True)
+
+
+async def submit(page: Page, button: str = "Write") -> None:
+    await page.get_by_role("button", name=button, exact=True).click()
+
+
+async def read_text(cluster: Cluster, key: str) -> str:
+    async with aiohttp.request("GET", f"{cluster.url(0)}/read", params={"key": key}) as response:
+        return await response.text()
+
+
+async def test_write_without_a_read_is_checked(visitor: Visitor, cluster: Cluster) -> None:
+    visitor.expect_error("status of 409")
+    await write(cluster, 1, "unread")
+    page = await open_key(visitor, cluster, "unread")
+    value = await edit(page, reads=False)
+    await value.fill("mine")
+    await write(cluster, 1, "unread", "theirs")
+    await expect(page.get_by_label("About unread")).to_contain_text("Version2")
+    await submit(page)
+    await expect(page.get_by_role("alert")).to_contain_text("the key has version 2 now")
+    await expect(value).to_have_value("mine")
+    await request_json(cluster, 1, "/delete", {"key": "unread"})
+    await submit(page, "Overwrite")
+    await expect(page.get_by_role("alert")).to_contain_text("the key has no value now")
+    await submit(page, "Overwrite")
+    await expect(page.get_by_role("dialog")).to_have_count(0)
+    assert '"value":"mine"' in await read_text(cluster, "unread")
+
+
+async def test_offer_to_overwrite_covers_only_one_key(visitor: Visitor, cluster: Cluster) -> None:
+    visitor.expect_error("status of 409")
+    page = await visitor.open(cluster.url(0))
+    await submit(page, "Write a key…")
+    await page.get_by_label("Value", exact=True).fill("mine")
+    for key in ("taken", "taken too"):
+        await write(cluster, 1, key, "theirs")
+        await page.get_by_label("Key", exact=True).fill(key)
+        await submit(page)
+        await expect(page.get_by_role("alert")).to_contain_text("the key has version 1 now")
+        assert '"value":"theirs"' in await read_text(cluster, key)
+
+
+async def test_edit_keeps_the_expiry_time(visitor: Visitor, cluster: Cluster) -> None:
+    await request_json(cluster, 1, "/write", {"key": "session", "value": 1, "ttl_ms": 3_600_000})
+    page = await open_key(visitor, cluster, "session")
+    await (await edit(page)).fill("2")
+    await submit(page)
+    await expect(page.get_by_role("dialog")).to_have_count(0)
+    stored = await request_json(cluster, 1, "/read?key=session")
+    assert (stored["value"], "ttl_ms" in stored) == (2, True)
+
+
+@pytest.mark.parametrize(
+    "text",
+    [
+        '{"b":1,"10":[],"2":{"9":1.10,"1":12345678901234567890}}',
+        '{"$mesi_bytes":"AP8KDQ=="}',
+        '"123"',
+        r'" two\r\nlines "',
+        '""',
+        "null",
+    ],
+)
+async def test_unchanged_value_is_written_back_exactly(
+    visitor: Visitor, cluster: Cluster, text: str
+) -> None:
+    key = await key_at(cluster, home=0)
+    body = f'{{"key":"{key}","value":{text}}}'
+    async with aiohttp.request("POST", f"{cluster.url(1)}/write", data=body) as response:
+        assert response.status == 200
+    page = await open_key(visitor, cluster, key)
+    await edit(page)
+    dialog = page.get_by_role("dialog")
+    await expect(dialog.get_by_text("binary")).to_have_count(int("$mesi_bytes" in text))
+    await submit(page)
+    await expect(page.get_by_text(f"Wrote {key}, version 2")).to_be_visible()
+    assert f'"value":{text},' in await read_text(cluster, key)
+
+
+async def test_mistyped_json_does_not_become_a_string(visitor: Visitor, cluster: Cluster) -> None:
+    await write(cluster, 1, "settings", {"retries": 1})
+    page = await open_key(visitor, cluster, "settings")
+    value = await edit(page)
+    await expect(value).to_have_value('{\n  "retries": 1\n}')
+    await value.fill("{retries: 2}")
+    await submit(page)
+    await expect(page.get_by_role("alert")).to_contain_text("Value is not valid JSON")
+    await expect(value).to_have_value("{retries: 2}")
+    assert '"value":{"retries":1}' in await read_text(cluster, "settings")
+
+
 async def test_large_cache_is_paginated_and_searchable(visitor: Visitor, cluster: Cluster) -> None:
     for batch_start in range(0, 10_000, 1000):
         items = [
@@ -169,7 +383,7 @@ async def test_large_cache_is_paginated_and_searchable(visitor: Visitor, cluster
         await request_json(cluster, batch_start // 1000 % 3, "/mwrite", {"items": items})
     page = await visitor.open(cluster.url(1))
     await expect(page.get_by_text("Showing 100 of 10,")).to_be_visible()
-    await expect(page.get_by_role("rowheader")).to_have_count(103)  # 100 keys and 3 nodes.
+    await expect(listed_keys(page)).to_have_count(100)
     search = page.get_by_role("searchbox")
     await search.fill("many/0")
     await expect(page.get_by_text("Showing 100 of 10,000 ")).to_be_visible()
@@ -177,7 +391,7 @@ async def test_large_cache_is_paginated_and_searchable(visitor: Visitor, cluster
     await expect(page.get_by_text("Showing 100 of 10,001 ")).to_be_visible()
     await search.fill("MANY/0987")
     await expect(cells(page, "many/09876")).to_have_text(["M", "I", "I"])
-    await expect(page.get_by_role("rowheader")).to_have_count(13)
+    await expect(listed_keys(page)).to_have_count(10)
     await search.fill("absent key")
     await page.get_by_role("button", name="in the directory").click()
     await expect(page.get_by_label("About absent key")).to_contain_text("no value")
@@ -248,6 +462,7 @@ async def test_shows_a_failover_and_the_return_of_the_node(
     cluster.kill(2)
     await wait_for_backups(cluster, nodes=(0, 1))
     await expect(backups).to_contain_text("nodeC: down")
+    await expect(page.get_by_text("lacks the keys whose home is nodeC")).to_be_visible()
     await expect(page.get_by_role("figure", name="Hit ratio")).to_contain_text("2 of 3 nodes")
     await expect(health).to_contain_text("Degraded")
     cluster.pause(1)
@@ -313,7 +528,7 @@ async def test_banner_names_a_peer_that_has_evicted_for_disk_space(
 
 
 async def test_token_is_required_and_limits_permissions(visitor: Visitor, tmp_path: Path) -> None:
-    flags = argv(tokens_file(tmp_path, reader="read", writer="write"))
+    flags = argv(tokens_file(tmp_path, reader="read", writer="write", operator="admin"))
     async with Cluster(flags, 2, root=tmp_path) as nodes:
         page = await visitor.open(nodes.url(0))
         await visitor.enter_token(page, "wrong token")
@@ -323,10 +538,16 @@ async def test_token_is_required_and_limits_permissions(visitor: Visitor, tmp_pa
         async with nodes.client(1, {"Authorization": "Bearer writer"}) as client:
             await client.post("/write", {"key": "guarded", "value": 1})
         await expect(cells(page, "guarded")).to_have_text(["I", "M"])
-        visitor.expect_error("403")
-        await page.get_by_role("button", name="Write a key").click()
-        await page.get_by_label("Key", exact=True).fill("guarded")
-        await page.get_by_label("Value", exact=True).fill("2")
-        await page.get_by_role("button", name="Write", exact=True).click()
-        await expect(page.get_by_role("alert")).to_contain_text("Insufficient permissions")
+        await page.get_by_role("button", name="guarded").click()
+        await expect(page.get_by_role("button", name="Read on this node")).to_be_visible()
+        write_buttons = page.get_by_role("button", name="Write")
+        explanation = page.get_by_text("This token may not write keys")
+        await expect(write_buttons).to_have_count(0)
+        await expect(explanation).to_be_visible()
+        for token in ("writer", "operator"):
+            await submit(page, "Forget the token")
+            await visitor.enter_token(page, token)
+            await page.get_by_role("button", name="guarded").click()
+            await expect(write_buttons).to_have_count(2)
+            await expect(explanation).to_have_count(0)
         await visitor.close()  # Close the browser before the nodes stop.

@@ -63,7 +63,7 @@ def test_read_invalidates_an_owner_whose_lease_expires() -> None:
     assert listed(net) == [("read", "c", ["b"], 1)]
 
 
-def test_only_the_latest_entries_are_kept() -> None:
+def test_list_is_bounded() -> None:
     net = ManualNetwork("a", "b", "c")
     run(net, *[("b", WRITE), ("c", WRITE)] * MAX_INVALIDATIONS)
     versions = [version for *_, version in listed(net)]
