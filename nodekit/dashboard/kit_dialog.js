@@ -1,6 +1,6 @@
 // The dialog in which a user enters or confirms an action.
 
-import { html, redraw } from "./kit_render.js";
+import { focus, html, redraw } from "./kit_render.js";
 import { Component, createRef } from "./preact.js";
 
 let dialogCount = 0;
@@ -30,19 +30,31 @@ export class Conflict extends Error {
  *   multiline input, and `choices` maps the values of a menu to their labels. A field with `isKey` names the action's
  *   target, so changing it withdraws the offer of a `Conflict`.
  * - `submit(values, found)` runs the action, and returns the text of the notification. The dialog shows any error.
+ * - `outdated()` returns why the initial values may no longer be shown, if that is so. The dialog then closes, unless
+ *   that would lose the user's input.
  * - `settled()` is called after each attempt, whatever its outcome.
  */
 export class Dialog extends Component {
   state = { isPending: false, error: "", conflict: null };
   #id = `dialog${++dialogCount}`;
   #element = createRef();
+  #hasInput = false;
 
   componentDidMount() {
     this.#element.current.showModal();
   }
 
+  componentDidUpdate() {
+    const { session, options } = this.props;
+    const reason = !this.#hasInput && this.#element.current.open && options.outdated?.();
+    if (!reason) return;
+    this.#element.current.close();
+    session.notify(`“${options.title}” was closed, because ${reason}.`, { bad: true });
+  }
+
   async #submit(event) {
     event.preventDefault();
+    this.#hasInput = true;
     if (this.state.isPending) return;
     const { session, options } = this.props;
     this.setState({ isPending: true, error: "" });
@@ -80,17 +92,19 @@ export class Dialog extends Component {
   render({ options: { title, text, action, danger, fields = [] } }, { isPending, error, conflict }) {
     const firstEditable = fields.find(({ readonly }) => !readonly);
     const isHidden = this.#element.current?.open === false;
+    // A second click or Enter must not accept a conflict that the user has not read, so its message takes the focus.
+    const ignoreDoubleClick = (event) => event.detail > 1 && event.preventDefault();
     return html`
       <dialog ref=${this.#element} aria-labelledby=${this.#id} onClose=${() => this.#onClose()}>
-        <form onSubmit=${(event) => this.#submit(event)}>
+        <form onInput=${() => (this.#hasInput = true)} onSubmit=${(event) => this.#submit(event)}>
           <h2 id=${this.#id}>${title}</h2>
           <p>${text?.()}</p>
           ${fields.map((field) => this.#renderField(field, field === firstEditable))}
-          ${error && html`<p class="bad" role="alert">${error}</p>`}
+          ${error && html`<p class="bad" role="alert" tabindex="-1" ref=${conflict && focus}>${error}</p>`}
           ${isPending && html`<p class="pending warn" role="status">Waiting for the node. The action is pending, and closing this dialog does not cancel it.</p>`}
           <div class="buttons">
             <button type="button" onClick=${() => this.#element.current.close()}>${isPending ? "Close" : "Cancel"}</button>
-            <button class=${danger || conflict ? "danger" : "main"} aria-disabled=${isPending}>${conflict?.action ?? action}</button>
+            <button class=${danger || conflict ? "danger" : "main"} aria-disabled=${isPending} onClick=${ignoreDoubleClick}>${conflict?.action ?? action}</button>
           </div>
         </form>
       </dialog>

@@ -37,7 +37,6 @@ from mesi_cache.errors import ListingUnsupportedError
 from mesi_cache.explain import describe_response
 from mesi_cache.metrics import Metrics
 from mesi_cache.vendor.nodekit.config.cluster_secret import SECRET_HEADER, ClusterSecret
-from mesi_cache.vendor.nodekit.http.auth import Tokens
 from mesi_cache.vendor.nodekit.http.errors import ApiError
 from mesi_cache.vendor.nodekit.http.json_body import convert_query
 from mesi_cache.vendor.nodekit.http.request import Request, parse_query
@@ -69,7 +68,6 @@ class Handlers:
         metrics: Receives request latencies.
         scheme: "http" or "https", used to complete member addresses.
         secret: The cluster secret, which is required for membership changes.
-        tokens: The valid tokens, or None if the node requires none.
         has_http_origin: Whether the store accepts only keys that are safe as URL paths.
         offload_parsing: Whether a child process may parse large bodies. Embedded nodes disable it.
         log_level: The level at which reads and writes of single keys are logged.
@@ -82,7 +80,6 @@ class Handlers:
         scheme: str,
         secret: ClusterSecret | None,
         *,
-        tokens: Tokens | None = None,
         has_http_origin: bool = False,
         offload_parsing: bool = False,
         log_level: int = logging.INFO,
@@ -94,7 +91,6 @@ class Handlers:
         self._metrics = metrics
         self._scheme = scheme
         self._secret = secret
-        self._tokens = tokens
 
     def _to_stored_key(self, key: str, field: str = "key") -> str:
         """Return the stored form of a key, or raise a 400 `ApiError` if the store rejects it."""
@@ -353,11 +349,9 @@ class Handlers:
     async def copies(self, request: Request) -> None:
         """Handle `GET /copies`."""
         params = convert_query(request.query(), schemas.CopiesQuery)
-        body = await self._service.copies(params.search, params.after)
-        if self._tokens is not None:
-            token = self._tokens.check(request.headers.get("Authorization"), "read")
-            body.may_write = token.allows("write")
-        request.respond(msgspec.json.encode(body))
+        request.respond(
+            msgspec.json.encode(await self._service.copies(params.search, params.after))
+        )
 
     # --- Membership ---
 

@@ -2,7 +2,9 @@
 
 import { Conflict, JsonText, formatJson } from "./kit.js";
 
+const NOT_FOUND = 404;
 const CONFLICT = 409;
+const CHANGED = "The secret has changed since you opened it.";
 
 /** Send a write. The replica forwards it to the primary. */
 function write(session, path, body) {
@@ -15,7 +17,7 @@ export function createSecret(session, prefix) {
 }
 
 /** Let the user edit a secret. `current` is its newest history entry, or undefined if the token may not read it. */
-export async function editSecret(session, key, current) {
+export async function editSecret(session, key, current, outdated) {
   if (!current?.readable) return openEditor(session, { key, expectedVersion: current && 0 }); // 0 means "no value".
   const query = new URLSearchParams({ key, version: current.version });
   const { value: json } = await session.request(`get?${query}`, { verbatim: ["value"] });
@@ -23,7 +25,18 @@ export async function editSecret(session, key, current) {
   // A text area would convert carriage returns, and an empty one is rejected, so such text is edited as a JSON string.
   const isText = typeof value === "string" && value !== "" && !value.includes("\r");
   const input = isText ? { text: value } : { text: formatJson(json), format: "json" };
-  openEditor(session, { key, ...input, expectedVersion: current.version, expiry: await loadExpiry(session, key) });
+  openEditor(session, { key, ...input, current, outdated, expectedVersion: current.version, expiry: await loadExpiry(session, key) });
+}
+
+/** Return whether a key was destroyed and then written up to the version `seen` again, so that `expected_version` would match. */
+async function wasRecreated(session, key, seen) {
+  try {
+    const newest = (await session.request(`history?${new URLSearchParams({ key })}`)).versions.at(-1);
+    return newest.version === seen.version && newest.created_ms !== seen.created_ms;
+  } catch (error) {
+    if (error.status === NOT_FOUND) return false;
+    throw error;
+  }
 }
 
 /** Return the deadline and the lifetime of a key's newest version, or null if a new version needs no `ttl_ms`. */
@@ -52,6 +65,7 @@ export function deleteSecret(session, key, current) {
     action: "Delete",
     danger: true,
     async submit() {
+      if (current && await wasRecreated(session, key, current)) throw new Error(`Nothing was deleted. ${CHANGED}`);
       try {
         await write(session, "delete", { key, expected_version: current?.version });
       } catch (error) {
@@ -63,7 +77,7 @@ export function deleteSecret(session, key, current) {
 }
 
 /** Show the editor. A save fails if the key's version is not `expectedVersion`. The user can then overwrite the other version. */
-function openEditor(session, { key, text = "", format = "text", isNew = false, expectedVersion, expiry = null }) {
+function openEditor(session, { key, text = "", format = "text", isNew = false, current, outdated, expectedVersion, expiry = null }) {
   session.openDialog({
     title: isNew ? "New secret" : "Edit secret",
     text: () => expiry && describeExpiry(expiry, session.now()),
@@ -73,13 +87,18 @@ function openEditor(session, { key, text = "", format = "text", isNew = false, e
       { name: "format", label: "Format", value: format, choices: { text: "Text", json: "JSON" } },
     ],
     action: "Save",
-    async submit(form, version = expectedVersion) {
+    outdated,
+    async submit(form, foundVersion) {
       if (isNew) checkKey(form.key);
       if (form.value === "") throw new Error('Enter a value. For an empty one, choose JSON and enter "".');
       const value = form.format === "json" ? new JsonText(form.value, "The value") : form.value;
       const target = isNew ? form.key : key; // An input would drop any line break in an existing key.
+      if (current && foundVersion === undefined && await wasRecreated(session, key, current)) {
+        expiry = await loadExpiry(session, key);
+        throw new Conflict(CHANGED, "Overwrite", current.version);
+      }
       try {
-        await write(session, "set", { key: target, value, expected_version: version, ttl_ms: expiry ? ttlMs(expiry, session.now()) : undefined });
+        await write(session, "set", { key: target, value, expected_version: foundVersion ?? expectedVersion, ttl_ms: expiry ? ttlMs(expiry, session.now()) : undefined });
       } catch (error) {
         if (error.status !== CONFLICT) throw error;
         // The history is unavailable if the key was destroyed, or if the token may only write.
@@ -98,5 +117,5 @@ function checkKey(key) {
 
 function describeConflict(error, isNew) {
   if (error.body.current_version === 0) return "The secret has no value now. It may have expired or been deleted.";
-  return isNew ? "This key already has a value." : "The secret has changed since you opened it.";
+  return isNew ? "This key already has a value." : CHANGED;
 }

@@ -93,6 +93,16 @@ export class Keys {
     revealed.set(identify(entry), value);
   }
 
+  #edit(opened) {
+    const [session, current] = [this.#session, opened.versions?.[0]];
+    const outdated = () => {
+      if (session.state === "lost" || session.readiness.isSilent) return "the page has lost its connection";
+      if (session.now() >= (current.expires_ms || Infinity)) return "the secret has expired";
+      return (this.#opened !== opened || !opened.verbs.includes("read")) && "the secret is no longer available to this token";
+    };
+    session.run(() => editSecret(session, opened.key, current, outdated));
+  }
+
   draw({ roles, may_write: mayWrite }) {
     return html`
       <section aria-labelledby="keys">
@@ -131,7 +141,7 @@ export class Keys {
     const missingActions = Object.keys(ACTIONS).filter((verb) => verbs && !verbs.includes(verb)).map((verb) => ACTIONS[verb]);
     return html`
       <div class="actions">
-        ${verbs?.includes("write") && html`<button class="small" aria-label="Edit ${key}" onClick=${() => session.run(() => editSecret(session, key, versions?.[0]))}>Edit</button>`}
+        ${verbs?.includes("write") && html`<button class="small" aria-label="Edit ${key}" onClick=${() => this.#edit(opened)}>Edit</button>`}
         ${verbs?.includes("delete") && html`<button class="small" aria-label="Delete ${key}" onClick=${() => deleteSecret(session, key, versions?.[0])}>Delete</button>`}
       </div>
       ${missingActions.length > 0 && html`<p class="soft">This token may not ${missingActions.join(" or ")} this key.</p>`}

@@ -39,12 +39,83 @@ async def test_expiry_of_the_token_closes_the_editor(visitor, tmp_path, is_node_
         page = await reveal(visitor, pair, "db", token["token"])
         await page.get_by_role("button", name="Edit db").click()
         await expect(page.get_by_label("Value")).to_have_value("hunter2")
+        await page.get_by_label("Value").fill("hunter2, edited")
         if is_node_down:
             pair.kill(0)
             await expect(page.locator("pre")).to_have_count(0)
         await expect(page.get_by_role("alert")).to_contain_text("expired or was revoked")
         await expect(page.locator("dialog")).to_have_count(0)
         assert "hunter2" not in await page.content()
+        await visitor.close()
+
+
+@pytest.mark.parametrize("cause", ["connection", "expired", "no longer available"])
+async def test_editor_without_input_closes_when_its_value_is_hidden(visitor, tmp_path, cause):
+    visitor.expect_error("net::ERR_")
+    visitor.expect_error("status of 40")
+    async with make_pair(tmp_path) as pair, pair.client(0) as client:
+
+        async def allow(*verbs):
+            rules = [{"pattern": "*", "verbs": verbs}]
+            reply = await http_request(client, "PUT", "/policies/editor", {"rules": rules})
+            assert reply.status == 200, reply
+
+        await allow("read", "write", "list")
+        token = (await post(pair, "/tokens", roles=["editor"]))["token"]
+        ttl_ms = 10_000 if cause == "expired" else 600_000
+        await post(pair, "/set", key="db", value="hunter2", ttl_ms=ttl_ms)
+        page = await reveal(visitor, pair, "db", token)
+        await page.get_by_role("button", name="Edit db").click()
+        await expect(page.get_by_label("Value")).to_have_value("hunter2")
+        if cause == "connection":
+            pair.kill(0)
+        elif cause == "no longer available":
+            await allow("list")
+        await expect(page.locator(".notification")).to_contain_text(cause)
+        await expect(page.locator("dialog")).to_have_count(0)
+        assert "hunter2" not in await page.content()
+        await visitor.close()
+
+
+@pytest.mark.parametrize(("action", "button"), [("Edit", "Save"), ("Delete", "Delete")])
+async def test_dialog_notices_that_its_key_was_recreated(visitor, tmp_path, action, button):
+    visitor.expect_error("404")
+    async with make_pair(tmp_path) as pair, pair.client(0) as client:
+        await post(pair, "/set", key="db", value="first")
+        page = await reveal(visitor, pair, "db")
+        await page.get_by_role("button", name=f"{action} db").click()
+        dialog = page.get_by_role("dialog")
+        if action == "Edit":
+            await dialog.get_by_label("Value").fill("typed")
+        await client.request("DELETE", "/v1/secret/metadata/db")
+        await post(pair, "/set", key="db", value="second")
+        await dialog.get_by_role("button", name=button).click()
+        await expect(dialog.get_by_role("alert")).to_contain_text("has changed")
+        assert (await client.get("/get?key=db&version=1")).json["value"] == "second"
+        await visitor.close()
+
+
+@pytest.mark.parametrize("repetition", ["click", "enter"])
+async def test_repeated_input_does_not_accept_an_unread_conflict(visitor, tmp_path, repetition):
+    visitor.expect_error("409")
+    async with make_pair(tmp_path) as pair, pair.client(0) as client:
+        await post(pair, "/set", key="db", value="first")
+        page = await reveal(visitor, pair, "db")
+        await page.get_by_role("button", name="New secret").click()
+        await page.get_by_label("Value").fill("typed")
+        await page.get_by_label("Key", exact=True).fill("db")
+        await page.keyboard.press("Enter")
+        overwrite = page.get_by_role("button", name="Overwrite")
+        await overwrite.hover()
+        if repetition == "enter":
+            await page.keyboard.press("Enter")
+        else:
+            await page.mouse.down(click_count=2)
+            await page.mouse.up(click_count=2)
+        await expect(page.get_by_role("dialog").get_by_role("alert")).to_contain_text("already has")
+        assert (await client.get("/get?key=db")).json["value"] == "first"
+        await overwrite.click()
+        await expect(page.get_by_text("Saved db.")).to_be_visible()
         await visitor.close()
 
 
