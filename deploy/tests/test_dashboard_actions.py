@@ -158,6 +158,21 @@ async def test_action_works_in_each_mode(visitor, tmp_path, name, mode):
         await visitor.close()
 
 
+@pytest.mark.parametrize("name", ["release", "purge", "write"])
+async def test_page_explains_at_once_that_the_token_has_lost_a_right(visitor, tmp_path, name):
+    action = ACTIONS[name]
+    async with run_node(action.service, "secured", tmp_path) as node:
+        page = (await open_dialog(visitor, node, action)).page
+        await page.keyboard.press("Escape")
+        explanation = page.get_by_text("This token may not")
+        await expect(explanation).to_have_count(0)
+        tokens_file(tmp_path, operator="read")
+        await expect(explanation).to_be_visible()
+        control = page.get_by_role("button", name=action.clicks[-1], disabled=False)
+        await expect(control).to_have_count(0)
+        await visitor.close()
+
+
 @pytest.mark.parametrize("name", ACTIONS)
 async def test_dialog_keeps_its_input_while_the_node_dies(visitor, tmp_path, name):
     action = ACTIONS[name]

@@ -96,14 +96,12 @@ class CopiesResponse(msgspec.Struct):
         next: The `after` parameter of the next page, or null on the last page. Example: null
         total: The number of matching keys. Example: 1
         answered: The IDs of the nodes that responded in time. Example: ["nodeA", "nodeB", "nodeC"]
-        may_write: Whether the client may also write keys. It is false for a `read` token.
     """
 
     keys: list[KeyCopies]
     next: str | None
     total: int
     answered: list[str]
-    may_write: bool = True
 
 
 class Member(msgspec.Struct):

@@ -3,7 +3,7 @@
 
 import { KeyDetails } from "./details.js";
 import { editValue } from "./editor.js";
-import { Loader, MAX_ROWS, formatNumber, html, redraw } from "./kit.js";
+import { Denied, Loader, MAX_ROWS, formatNumber, html, redraw } from "./kit.js";
 
 const STATE_DESCRIPTIONS = {
   M: "Modified: the only copy, written by this node",
@@ -26,7 +26,6 @@ export class Copies {
   #searchText = "";
   #isPartial = false; // True if more keys match than the node returned.
   #memberSignature = ""; // The members' IDs and epochs, used to detect restarts.
-  #mayWrite = false;
   #details = null; // The `KeyDetails` that are open.
   #lateEvents = null; // During a load, the `lines` events that its response may not include.
   #loader;
@@ -54,14 +53,13 @@ export class Copies {
     return Math.max(RELOAD_MS, 10 * (performance.now() - startedMs)); // Every node scans all of its lines, however few keys match.
   }
 
-  #replaceRows({ keys, total, answered, next, may_write }, lateEvents) {
+  #replaceRows({ keys, total, answered, next }, lateEvents) {
     const openedRow = this.#rows.get(this.#details?.key);
     this.#rows = new Map(keys.map((row) => [row.key, { ...row, changeCounts: {}, arrows: [] }]));
     this.#total = total;
     this.#answeredIds = answered;
     this.#isLoaded = true;
     this.#isPartial = next !== null;
-    this.#mayWrite = may_write !== false; // Behind a proxy, the response can come from a node of 0.8.0.
     if (openedRow) this.#findOrCreateRow(openedRow.key, openedRow.home);
     for (const event of lateEvents) this.#updateRows(event);
   }
@@ -143,10 +141,10 @@ export class Copies {
             <h2 id="copies">Copies</h2>
             <div class="right">
               <input type="search" aria-label="Search keys" placeholder="Search, or look up a key" value=${this.#searchText} onInput=${(event) => this.#search(event)} />
-              ${this.#mayWrite && html`<button onClick=${() => editValue(this.#session)}>Write a key…</button>`}
+              ${!this.#session.lacks("write") && html`<button onClick=${() => editValue(this.#session)}>Write a key…</button>`}
             </div>
           </div>
-          ${this.#isLoaded && !this.#mayWrite && html`<p class="soft">This token may not write keys, because it has only the <code>read</code> right.</p>`}
+          <${Denied} session=${this.#session} actions=${{ write: "write keys" }} />
           ${rows.length > 0 && html`
             <div class="scroll"><table class="grid" aria-labelledby="copies">
               <thead><tr>
@@ -159,7 +157,7 @@ export class Copies {
           ${offersLookup && html`
             <p>${rows.length === 0 && "No cached key matches. "}
               <button class="plain" aria-expanded=${this.#details?.key === this.#searchText} onClick=${() => this.#toggleDetails(this.#searchText)}>Look up “${this.#searchText}” in the directory</button></p>
-            ${this.#details?.key === this.#searchText && this.#details.draw(this.#mayWrite)}`}
+            ${this.#details?.key === this.#searchText && this.#details.draw()}`}
           ${this.#isPartial && html`<p class="more">Showing ${rows.length} of ${this.#total > rows.length ? formatNumber(this.#total) : "the"} cached keys. Search to find the others.</p>`}
         </section>
         <div class="side">
@@ -192,7 +190,7 @@ export class Copies {
           </td>`;
         })}
       </tr>
-      ${isOpen && html`<tr key="${row.key}\0" class="detail"><td colspan=${nodes.length + 1}>${this.#details.draw(this.#mayWrite)}</td></tr>`}`;
+      ${isOpen && html`<tr key="${row.key}\0" class="detail"><td colspan=${nodes.length + 1}>${this.#details.draw()}</td></tr>`}`;
   }
 }
 

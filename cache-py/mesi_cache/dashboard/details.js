@@ -50,7 +50,7 @@ export class KeyDetails {
     });
   }
 
-  draw(mayWrite) {
+  draw() {
     if (this.#error) return html`<p class="bad" role="alert">${this.#error}</p>`;
     if (!this.#entry) return html`<p class="soft">…</p>`;
     const { home, owner, sharers, version, transaction } = this.#entry;
@@ -66,7 +66,7 @@ export class KeyDetails {
       ${read && html`<p class="soft">Version ${read.version}, read at ${formatTime(read.atMs)}:</p><pre>${read.text}</pre>`}
       <p>
         <button class="small" onClick=${() => this.#session.run(() => this.#readValue())}>Read on this node</button>${" "}
-        ${mayWrite && html`<button class="small" onClick=${() => this.#write(read ?? { version })}>Write on this node…</button>`}
+        ${!this.#session.lacks("write") && html`<button class="small" onClick=${() => this.#write(read ?? { version })}>Write on this node…</button>`}
       </p>`;
   }
 }

@@ -226,7 +226,6 @@ class Member:
             metrics,
             config.scheme,
             config.cluster_secret,
-            tokens=self._tokens,
             has_http_origin=config.has_http_origin,
             offload_parsing=not self.resources.is_embedded,  # That starts a child process.
             log_level=logging.DEBUG if self.resources.is_embedded else logging.INFO,

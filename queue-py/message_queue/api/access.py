@@ -77,14 +77,6 @@ class Access:
             return UNLIMITED
         return Scope.of(self._tokens.check(headers.get("Authorization"), "read"))
 
-    def permissions(self, headers: Mapping[str, str]) -> list[Permission]:
-        """Return the permissions that a request's token has in addition to reading."""
-        permissions: list[Permission] = ["send", "receive", "admin"]
-        if self._tokens is None:
-            return permissions
-        token = self._tokens.check(headers.get("Authorization"), "read")
-        return list(filter(token.allows, permissions))
-
     def check_consumer(self, headers: Mapping[str, str], queue: str) -> None:
         """Raise `ApiError` (401 or 403) unless a request's token may consume from `queue`."""
         if self._tokens is not None:

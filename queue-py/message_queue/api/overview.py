@@ -25,7 +25,6 @@ from message_queue.api.response_schemas import Size
 from message_queue.api.schemas import read_query
 from message_queue.core.delivery.diagnosis import STUCK_WORK
 from message_queue.step_scheduler import CHUNK_SIZE
-from message_queue.vendor.nodekit.http.auth import Permission
 from message_queue.vendor.nodekit.http.request import Request
 from message_queue.vendor.nodekit.http.routes import Route
 from message_queue.vendor.nodekit.peers.proxy import PeerProxy, PeerQueryError
@@ -99,8 +98,6 @@ class Overview(Struct, forbid_unknown_fields=True):
         stalled: Up to three of the queues that have stalled longest. Those whose `cause` reports
             an overdue job or expiring leases come first, even if their `stalled_ms` is 0.
             `search` does not apply.
-        permissions: Those of `send`, `receive` and `admin` that the caller has. It is absent with
-            `here`. Example: ["send"]
     """
 
     queues: list[QueueSummary]
@@ -109,7 +106,6 @@ class Overview(Struct, forbid_unknown_fields=True):
     missing: dict[str, str] = {}
     cpu_ms: float = 0.0
     stalled: list[QueueSummary] | UnsetType = UNSET
-    permissions: list[Permission] | UnsetType = UNSET
 
     def add_stalled(self, queues: Iterable[QueueSummary]) -> None:
         """Keep the queues that are stuck or have stalled longest in `stalled`."""
@@ -182,7 +178,6 @@ class OverviewHandler:
         query = read_query(request.target, OverviewQuery)
         overview = await self._rank_local_queues(query, self._access.scope(request.headers))
         if not query.here:
-            overview.permissions = self._access.permissions(request.headers)
             parameters = {
                 "search": query.search,
                 "by": query.by,

@@ -2,10 +2,9 @@
 
 import { History } from "./charts.js";
 import {
-  Loader, MAX_ROWS, Table, focus, formatBytes, formatDuration, formatJson, formatNumber, formatTimestamp, html, isJson,
+  Denied, Loader, MAX_ROWS, Table, focus, formatBytes, formatDuration, formatJson, formatNumber, formatTimestamp, html, isJson,
   parseJson, pluralize, redraw,
 } from "./kit.js";
-import { Denied, lacks } from "./permissions.js";
 import { Traffic, depth } from "./traffic.js";
 
 const INITIAL_PEEK_LIMIT = 20;
@@ -185,11 +184,11 @@ export class QueueDetail {
   // --- Rendering -------------------------------------------------------------------------------------
 
   /** Return the view. `nameOf(addr)` returns a node's ID, and `send(queue)` opens the dialog for a new message. */
-  render(permissions, nameOf, send) {
+  render(nameOf, send) {
     const { stats, name } = this;
     const tab = this.#tab;
     const copies = stats?.replicas.filter((addr) => addr !== stats.owner).map(nameOf).join(", ");
-    const mayAdminister = !lacks(permissions, "admin");
+    const mayAdminister = !this.#session.lacks("admin");
     const isEnabled = Boolean(stats) && mayAdminister;
     const [whyNoRedrive, whyNoPurge] = isEnabled ? [this.#explainNoRedrive(), this.#explainNoPurge()] : [];
     const head = html`
@@ -197,12 +196,12 @@ export class QueueDetail {
       <div class="head detail"><h2 tabindex="-1" ref=${focus}>${name}</h2>
         <span class="soft">${stats && `partition ${stats.partition}, led by ${nameOf(stats.owner)}; ${copies ? `replicas on ${copies}` : "no other replica"}`}</span>
         <span class="right">
-          <button disabled=${lacks(permissions, "send")} onClick=${() => send(name)}>Send…</button>
+          <button disabled=${this.#session.lacks("send")} onClick=${() => send(name)}>Send…</button>
           <button disabled=${!isEnabled || Boolean(whyNoRedrive)} onClick=${() => this.#redrive()}>Redrive…</button>
           <button disabled=${!isEnabled || Boolean(whyNoPurge)} onClick=${() => this.#purge()}>Purge…</button>
         </span>
       </div>
-      <${Denied} permissions=${permissions} actions=${{ send: "send messages", admin: "purge, redrive or delete messages" }} />
+      <${Denied} session=${this.#session} actions=${{ send: "send messages", admin: "purge, redrive or delete messages" }} />
       ${isEnabled && html`<p class="soft reasons">${whyNoRedrive} ${whyNoPurge}</p>`}`;
     if (!stats) return html`<section key=${name}>${head}${this.#error && html`<p class="bad" role="alert">${this.#error}</p>`}</section>`;
     return html`

@@ -1,9 +1,8 @@
 // The dashboard's list of queues.
 
 import { formatAge, queueLink } from "./detail.js";
-import { Loader, Spark, Table, describePeerError, formatNumber, html, pluralize } from "./kit.js";
+import { Denied, Loader, Spark, Table, describePeerError, formatNumber, html, pluralize } from "./kit.js";
 import { countLeaderless } from "./nodes.js";
-import { Denied, lacks } from "./permissions.js";
 import { depth } from "./traffic.js";
 
 const HISTORY_LENGTH = 60; // The number of depth samples that are kept for each queue.
@@ -14,11 +13,13 @@ const formatOptional = (value) => (Number.isFinite(value) ? formatNumber(value) 
 export class QueueList {
   overview = { queues: [], matching: 0, messages: 0, at: 0 }; // The response of GET /overview, and in `at` the time at which it arrived.
   loader;
+  #session;
   #getRing;
   #query = { search: "", by: "depth", explain: true };
   #depths = new Map(); // Maps a queue's name to its recent depths.
 
   constructor(session, getRing, isShown) {
+    this.#session = session;
     this.#getRing = getRing;
     this.loader = new Loader(session, async (isCurrent) => {
       const idle = getRing()?.nodes.filter((node) => !node.owned).map((node) => node.id ?? node.addr) ?? [];
@@ -50,15 +51,15 @@ export class QueueList {
 
   /** Return the section. `send()` opens the dialog for a new message. */
   render(send) {
-    const { queues, messages, matching, missing = {}, permissions, at } = this.overview;
+    const { queues, messages, matching, missing = {}, at } = this.overview;
     const sortableColumn = (by, title, options) => ({ title, sorted: this.#query.by === by, sort: () => this.#changeQuery({ by }), ...options });
     return html`
       <section aria-labelledby="queues">
         <div class="head"><h2 id="queues">Queues</h2>
           <span class="soft" hidden=${!at}>${pluralize(messages, "message")} in ${pluralize(matching, this.#query.search ? "matching queue" : "queue")}</span>
-          <span class="right"><button disabled=${lacks(permissions, "send")} onClick=${send}>Send a message…</button></span>
+          <span class="right"><button disabled=${this.#session.lacks("send")} onClick=${send}>Send a message…</button></span>
         </div>
-        <${Denied} permissions=${permissions} actions=${{ send: "send messages" }} />
+        <${Denied} session=${this.#session} actions=${{ send: "send messages" }} />
         ${countLeaderless(this.#getRing()) > 0 && html`<p class="warn">The queues of partitions without an owner are missing from this list. Their messages remain on disk.</p>`}
         ${Object.entries(missing).map(([node, reason]) => html`<p class="warn">Cannot list the queues of ${node}: ${describePeerError(reason)}</p>`)}
         <${Table} label="queues" rows=${queues} keyOf=${(queue) => queue.queue} total=${matching} isLoaded=${at > 0} empty="No queues yet. Sending a message creates one."

@@ -121,12 +121,11 @@ class QueuePage {
   render() {
     const [ring, nodes] = [this.#ring, this.#nodes];
     const { hasResult, isSilent, isReady } = this.#session.readiness;
-    const { permissions } = this.#list.overview;
-    const view = this.#detail?.render(permissions, (addr) => nameOf(ring, addr), (queue) => this.#send(queue)) ?? html`
+    const view = this.#detail?.render((addr) => nameOf(ring, addr), (queue) => this.#send(queue)) ?? html`
       <${Traffic} history=${this.#history} scope="Cluster" depths=${[{ label: "Stored", value: "messages" }]} />
       ${this.#list.render(() => this.#send())}
       ${ring && html`<${RingAndNodes} ring=${ring} nodes=${nodes} />`}
-      ${this.#topics.render(permissions)}`;
+      ${this.#topics.render()}`;
     return {
       node: nodes[0]?.id,
       health: assessHealth(ring, nodes, isReady),

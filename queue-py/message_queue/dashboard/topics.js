@@ -1,8 +1,7 @@
 // The dashboard's list of topics and their subscriptions, with the actions that change them.
 
-import { Conflict, Loader, Table, formatJson, formatNumber, html, pluralize } from "./kit.js";
+import { Conflict, Denied, Loader, Table, formatJson, formatNumber, html, pluralize } from "./kit.js";
 import { MESSAGE_FIELDS, optionalJson, readMessage } from "./message_form.js";
-import { Denied, lacks } from "./permissions.js";
 
 const RELOAD_MS = 1900;
 
@@ -123,7 +122,7 @@ export class Topics {
     });
   }
 
-  #renderSubscription(topic, subscription, permissions) {
+  #renderSubscription(topic, subscription) {
     const { queue, pending } = subscription;
     const filter = formatFilter(subscription);
     return html`
@@ -131,38 +130,38 @@ export class Topics {
         <a href="#${encodeURIComponent(queue)}">${queue}</a>
         ${filter && html`<code>${filter}</code>`}
         ${pending > 0 && html`<span class="tag warn">${formatNumber(pending)} pending</span>`}
-        <button class="plain" aria-label="Unsubscribe ${queue} from ${topic}" disabled=${lacks(permissions, "receive")}
+        <button class="plain" aria-label="Unsubscribe ${queue} from ${topic}" disabled=${this.#session.lacks("receive")}
           onClick=${() => this.#unsubscribe(topic, queue)}>Unsubscribe…</button>
       </li>`;
   }
 
-  #renderSubscriptions({ topic, subscriptions, hidden_subscriptions: hiddenCount }, permissions) {
+  #renderSubscriptions({ topic, subscriptions, hidden_subscriptions: hiddenCount }) {
     if (!subscriptions.length && !hiddenCount) return html`<span class="soft">None, so messages are discarded</span>`;
     return html`
       <ul class="subscriptions">
-        ${subscriptions.map((subscription) => this.#renderSubscription(topic, subscription, permissions))}
+        ${subscriptions.map((subscription) => this.#renderSubscription(topic, subscription))}
         ${hiddenCount && html`<li class="soft">${pluralize(hiddenCount, "queue")} that this token may not use</li>`}
       </ul>`;
   }
 
   /** Return the section that lists the topics. */
-  render(permissions) {
+  render() {
     const { topics, complete } = this.#listing ?? { topics: [], complete: true };
     const textOf = ({ topic, subscriptions }) => [topic, ...subscriptions.map(({ queue }) => queue)].join("\n");
     return html`
       <section aria-labelledby="topics">
         <div class="head"><h2 id="topics">Topics</h2>
-          <span class="right"><button disabled=${lacks(permissions, "receive")} onClick=${() => this.#subscribe()}>Subscribe a queue…</button></span>
+          <span class="right"><button disabled=${this.#session.lacks("receive")} onClick=${() => this.#subscribe()}>Subscribe a queue…</button></span>
         </div>
-        <${Denied} permissions=${permissions} actions=${{ send: "publish", receive: "change subscriptions", admin: "delete topics" }} />
+        <${Denied} session=${this.#session} actions=${{ send: "publish", receive: "change subscriptions", admin: "delete topics" }} />
         ${!complete && html`<p class="warn">Some topics may be missing, because their owner is unavailable.</p>`}
         <${Table} label="topics" rows=${topics} isLoaded=${this.#listing !== null} keyOf=${({ topic }) => topic} textOf=${textOf} empty="No topics yet. Subscribing a queue creates one." columns=${[
           { title: "Topic", name: true, cell: ({ topic }) => topic },
-          { title: "Subscribed queues", name: true, cell: (row) => this.#renderSubscriptions(row, permissions) },
+          { title: "Subscribed queues", name: true, cell: (row) => this.#renderSubscriptions(row) },
           { title: "Actions", cell: (row) => html`
             <span class="actions">
-              <button aria-label="Publish to ${row.topic}" disabled=${lacks(permissions, "send")} onClick=${() => this.#publish(row.topic)}>Publish…</button>
-              <button aria-label="Delete ${row.topic}" disabled=${lacks(permissions, "admin")} onClick=${() => this.#delete(row.topic)}>Delete…</button>
+              <button aria-label="Publish to ${row.topic}" disabled=${this.#session.lacks("send")} onClick=${() => this.#publish(row.topic)}>Publish…</button>
+              <button aria-label="Delete ${row.topic}" disabled=${this.#session.lacks("admin")} onClick=${() => this.#delete(row.topic)}>Delete…</button>
             </span>` },
         ]} />
       </section>`;

@@ -2,7 +2,7 @@
 
 import { formatTimestamp, html } from "./kit.js";
 
-const MAX_EVENTS = 30;
+const MAX_EVENTS = 20; // The node retains as many of each kind, so a new page shows the same list as an old one.
 const DEADLOCK_HIGHLIGHT_MS = 60_000;
 
 const EVENT_FORMATTERS = {

@@ -1,6 +1,6 @@
 // The holders and waiters of one lock, and the dialog that releases a hold.
 
-import { Bar, Table, formatDuration, formatNumber, html } from "./kit.js";
+import { Bar, Denied, Table, formatDuration, formatNumber, html } from "./kit.js";
 
 /** Fetch a lock's holders and waiters, from this node unless `consistency` is "linearizable". */
 export async function loadLock(session, name, consistency = "stale") {
@@ -52,7 +52,7 @@ export function forceRelease(session, { lock_name: lock, holders }, client, sett
       // The route accepts no fencing token, so it would also release a hold that was granted while the dialog was open.
       const current = (await loadLock(session, lock, "linearizable")).holders.filter(isOwn);
       if (!current.every(isDisplayed)) throw new Error(`Nothing was released, because the hold of ${client} on ${lock} has changed.`);
-      const body = { lock_name: lock, client_id: client, reason };
+      const body = { lock_name: lock, client_id: client, reason: reason.trim() };
       const { count } = current.length > 0 && await session.request("admin/force_release?forward=true", { method: "POST", body });
       return count ? `Released ${lock} from ${client}` : `${client} no longer holds ${lock}`;
     },
@@ -60,7 +60,7 @@ export function forceRelease(session, { lock_name: lock, holders }, client, sett
 }
 
 /** The tables of a lock's holders and waiters. `release(client)` opens the dialog for a forced release. */
-export function LockDetails({ lock, release }) {
+export function LockDetails({ session, lock, release }) {
   const { holders, waiters, at } = lock;
   return html`
     <div class="columns">
@@ -70,8 +70,9 @@ export function LockDetails({ lock, release }) {
           { title: "Type", cell: (hold) => (hold.permits ? `${hold.permits} of ${lock.limit}` : hold.lock_type) },
           { title: "Fencing token", cell: (hold) => hold.fencing_token, number: true, secondary: true },
           { title: "Lease", cell: (hold) => html`<${Lease} hold=${hold} at=${at} />` },
-          { title: "", cell: (hold) => html`<button class="small" onClick=${() => release(hold.client_id)}>Release…</button>` },
+          { title: "", cell: (hold) => html`<button class="small" disabled=${session.lacks("admin")} onClick=${() => release(hold.client_id)}>Release…</button>` },
         ]} />
+        <${Denied} session=${session} actions=${{ admin: "force a release" }} />
       </div>
       <div><h3>Waiters, in queue order</h3>
         <${Table} label="waiters" rows=${waiters} total=${lock.waited_for_by} isLoaded=${at > 0} keyOf=${(waiter) => waiter.position + waiter.client_id} textOf=${(waiter) => waiter.client_id} empty="No waiters." columns=${[

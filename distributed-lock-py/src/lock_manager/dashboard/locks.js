@@ -62,7 +62,7 @@ export class Locks {
         </div>
         <${Table} label="locks" rows=${locks.locks} keyOf=${(lock) => lock.lock_name} total=${locks.matching} isLoaded=${locks.at > 0} empty="No locks are in use."
           search=${(text) => this.#search(text)} searchText=${searchText}
-          opened=${expandedLock?.lock_name} detail=${() => expandedLock && html`<${LockDetails} lock=${expandedLock} release=${release} />`} columns=${[
+          opened=${expandedLock?.lock_name} detail=${() => expandedLock && html`<${LockDetails} session=${this.#session} lock=${expandedLock} release=${release} />`} columns=${[
             { title: "Lock", name: true, cell: ({ lock_name: name, ...lock }) => html`
               <button class="plain" aria-expanded=${String(expandedLock?.lock_name === name)} onClick=${() => this.#toggleDetails(name)}>${name}</button>
               ${isStalled(name) && html`${" "}<span class="tag warn">Stalled</span>`}
