@@ -69,6 +69,8 @@ def walk(name, seed, clicks):
         if control.group == "message":  # The button acts on the message beside which it is shown.
             assert on_link[0].ended is not None
             assert on_link[0].lost == (control.label == "Drop")
+        if control.label == "Deliver all":
+            assert session.recording.arrows_in_flight == []
     return session
 
 
@@ -97,6 +99,21 @@ def replay(saved, tmp_path):
     return scenarios.record(*story.read_saved_stories(file)[0], options)
 
 
+def assert_captions_change_nothing(session, tmp_path):
+    """Replay a session with a caption before and after each step, including those of the setup."""
+
+    def list_events(recording):
+        return [replace(frame, caption="") for frame in recording.frames if frame.event]
+
+    saved, caption = new_story(session.name), ["say", "A caption."]
+    steps = saved["steps"] + session.steps
+    saved["steps"] = [caption, *(item for step in steps for item in (step, caption))]
+    replayed, expected = replay(saved, tmp_path), list_events(session.recording)
+    assert replayed.failure == ""
+    assert list_events(replayed)[-len(expected) :] == expected
+    assert replayed.frames[-1].rows == session.recording.frames[-1].rows
+
+
 @pytest.mark.parametrize("name", PLAYGROUNDS)
 @pytest.mark.parametrize(
     ("seed", "clicks"),
@@ -108,8 +125,18 @@ def test_random_clicks_never_fail_and_replay_as_a_story(name, seed, clicks, tmp_
     replayed = replay(saved, tmp_path)
     assert replayed.failure == ""
     assert replayed.frames == session.recording.frames
+    assert_captions_change_nothing(session, tmp_path)
     if load_protocol(name).network:
         assert_recovers(session)
+
+
+def test_deliver_all_includes_the_handshake_of_a_new_connection(tmp_path):
+    session = Session("secure")
+    for label in ("Write", "Fire a timeout", "Deliver all"):
+        assert click(session, label)
+    assert "Hello" in {arrow.message.kind for arrow in session.recording.arrows}
+    assert session.recording.arrows_in_flight == []
+    assert_captions_change_nothing(session, tmp_path)
 
 
 def test_story_of_an_earlier_release_replays(tmp_path):

@@ -13,8 +13,9 @@ The invariants of the simulation are checked after every event. A story has thes
                       the visible writes of each named node.
 
 With `"config": {"manual": true}`, a message stays in flight until a step delivers it. Heartbeats
-arrive by themselves, unless they are queued behind another message. Each step then takes a few
-milliseconds, in which the disks finish their syncs. These steps control the messages:
+arrive by themselves, unless they are queued behind another message. Each step except `say` and
+`expect` then takes a few milliseconds, in which the disks finish their syncs. These steps control
+the messages:
 
     deliver FROM TO   Deliver the oldest message.
     drop FROM TO      Drop the oldest message. Between A and B, the gap blocks the connection until
@@ -133,21 +134,37 @@ class Player:
         self.gate = Gate(self.world, lambda *sent: self.view.message(*sent).routine)
         self.recorder.begin(self.world)
         self.world.start_all()
+        if manual:
+            self.run(SETTLE_MS)  # The start counts as a step. Saved stories rely on this timing.
 
     def play(self, step: list[Any]) -> None:
-        world = self.world
+        """Play one step. Captions and expectations take no time, so they never change a run."""
         match step:
             case ["say", caption]:
                 self.recording.add_caption(caption, self.recorder.rows(), self.recorder.clock())
+            case ["expect", expected]:
+                self.expect(**expected)
+            case ["flow"]:
+                self.deliver_all()
+            case _:
+                self.act(step)
+
+    def deliver_all(self) -> None:
+        while self.gate.count_messages():
+            self.gate.open()
+            self.settle()
+            if not self.gate.count_messages():
+                self.settle()  # Every step ends like this, and a timer can send another message.
+
+    def act(self, step: list[Any]) -> None:
+        """Play a step that affects the cluster, and let the disks finish."""
+        world = self.world
+        match step:
             case ["wait", duration_ms]:
                 self.gate.open()
                 self.run(duration_ms)
             case ["timeout"]:
                 self.run_until_timeout()
-            case ["flow"]:
-                while self.gate.count_messages():
-                    self.gate.open()
-                    self.settle()
             case ["deliver", source, target]:
                 message = self.view.message(source, target, self.gate.oldest(source, target))
                 self.gate.deliver(source, target)
@@ -180,8 +197,6 @@ class Player:
             case ["restart", name]:
                 world.start(name)
                 self.frame(f"{name} restarts from its disk")
-            case ["expect", expected]:
-                self.expect(**expected)
             case _:
                 raise ValueError(f"unknown step {step}")
         if self.is_manual:
