@@ -4,12 +4,14 @@ import argparse
 import json
 import os
 import random
+import re
 import socket
 import subprocess
 import sys
 import urllib.request
-from dataclasses import replace
+from dataclasses import make_dataclass, replace
 from graphlib import TopologicalSorter
+from http import HTTPStatus
 from typing import Any
 
 import aiohttp
@@ -29,10 +31,13 @@ from testkit.playground.session import (
     new_story,
 )
 from testkit.sim.loading import ROOT, load
-from testkit.visualize import scenarios
+from testkit.visualize import format_fields, scenarios
 
 FIRST_SEED = int(os.environ.get("SIM_SEED_FROM", "1"))
 SEEDS = range(FIRST_SEED, FIRST_SEED + int(os.environ.get("SIM_SEEDS", "2")))
+
+# The marks of a `repr()`: a keyword argument, a call, an enum member, bytes, or a constant.
+PYTHON_SYNTAX = re.compile(r"\w=|\w\(|[A-Z]\w+\.[A-Z]|\bb['\"]|,\)|\b(True|False|None)\b")
 
 
 def click(session, label, *nodes):
@@ -126,6 +131,9 @@ def test_random_clicks_never_fail_and_replay_as_a_story(name, seed, clicks, tmp_
     assert replayed.failure == ""
     assert replayed.frames == session.recording.frames
     assert_captions_change_nothing(session, tmp_path)
+    texts = [str(arrow.message) for arrow in session.recording.arrows]
+    texts += [text for frame in session.recording.frames for text in (frame.event, *frame.notes)]
+    assert list(filter(PYTHON_SYNTAX.search, texts)) == []
     if load_protocol(name).network:
         assert_recovers(session)
 
@@ -137,6 +145,15 @@ def test_deliver_all_includes_the_handshake_of_a_new_connection(tmp_path):
     assert "Hello" in {arrow.message.kind for arrow in session.recording.arrows}
     assert session.recording.arrows_in_flight == []
     assert_captions_change_nothing(session, tmp_path)
+
+
+def test_fields_of_any_message_are_described_in_words():
+    last = make_dataclass("Position", ["epoch", "seq", "hash"])(1, 3, b"\xc8\x19")
+    greeting = make_dataclass("Greeting", ["status", "last", "peers", "in_step", "is_new"])
+    message = greeting(HTTPStatus.NOT_FOUND, last, {"a": (1, 2)}, True, False)
+    assert format_fields(message, "epoch") == (
+        "status not found, last (seq 3, hash (2 bytes)), peers ((a, (1, 2))), in step"
+    )
 
 
 def test_story_of_an_earlier_release_replays(tmp_path):

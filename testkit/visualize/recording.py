@@ -2,6 +2,7 @@
 
 from collections.abc import Hashable, Mapping
 from dataclasses import dataclass, field
+from enum import Enum
 from typing import TYPE_CHECKING, Any, Final, NamedTuple
 
 if TYPE_CHECKING:
@@ -272,12 +273,35 @@ class Recording:
 
 
 def format_fields(value: object, *excluded: str) -> str:
-    """Format the truthy fields of a struct or dataclass, as in `term=2 granted=True`."""
+    """Describe the truthy fields of a struct or dataclass, as in `term 2, granted, last (seq 3)`.
+
+    The `excluded` fields are left out of nested values too.
+    """
     parts = []
-    for name in getattr(value, "__struct_fields__", getattr(value, "__match_args__", ())):
+    for name in _list_fields(value):
         if name not in excluded and (field_value := getattr(value, name)):
-            text = str(field_value)
+            text = "" if field_value is True else _format_value(field_value, excluded)
             if len(text) > MAX_FIELD_LENGTH:
                 text = text[:MAX_FIELD_LENGTH] + "..."
-            parts.append(f"{name}={text}")
-    return " ".join(parts)
+            parts.append(f"{name.replace('_', ' ')} {text}".rstrip())
+    return ", ".join(parts)
+
+
+def _list_fields(value: object) -> tuple[str, ...]:
+    return getattr(value, "__struct_fields__", getattr(value, "__match_args__", ()))
+
+
+def _format_value(value: object, excluded: tuple[str, ...]) -> str:
+    match value:
+        case Enum():
+            return value.name.lower().replace("_", " ")
+        case bytes():
+            return f"({len(value)} bytes)"
+        case _ if _list_fields(value):
+            return f"({format_fields(value, *excluded)})"
+        case Mapping():
+            return _format_value(list(value.items()), excluded)
+        case tuple() | list() | set() | frozenset():
+            return f"({', '.join(_format_value(item, excluded) for item in value)})"
+        case _:
+            return str(value)

@@ -6,7 +6,7 @@ from typing import Any
 from cache_support.scripted_network import is_heartbeat
 from mesi_cache import explain
 from mesi_cache.core.machine import Machine
-from mesi_cache.core.messages import Fetch, GetM, Grant, OwnerWrite, Relay, Replicate
+from mesi_cache.core.messages import Fetch, GetM, Grant, OwnerWrite, Relay, RenewAck, Replicate
 from mesi_cache.core.records import Record
 from mesi_cache.core.replication.messages import Accept, Accepted, Prepare, Promise, ViewChosen
 from testkit.visualize import Box, Message, Row, format_fields
@@ -105,6 +105,9 @@ def described(source: str, target: str, payload: Any, keys: Mapping[str, str]) -
             detail = f"{key}, to {type(payload.operation).__name__.lower()}"
         case Fetch():
             detail = f"{key}, keep {'a shared copy' if payload.keep else 'no copy'}"
+        case RenewAck(pending=pending) if pending:
+            labels = (described(source, target, item, keys).label for item in pending)
+            detail = f"repeats {'; '.join(labels)}"
         case Relay(message=relayed):
             detail = described(source, target, relayed, keys).label
         case Replicate(entries=entries):

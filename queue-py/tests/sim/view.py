@@ -9,6 +9,7 @@ from message_queue.core.messages import (
     Heartbeat,
     HeartbeatReply,
     PeerMessage,
+    Pull,
 )
 from message_queue.core.replication import Replicator
 from testkit.visualize import Box, Message, Row, format_fields
@@ -49,14 +50,19 @@ def node_row(node: Any) -> Row:
 
 def _detail(peer_message: PeerMessage) -> str:
     detail = format_fields(
-        peer_message, "summary", "entries", "copies", "leases", "nonce", "beat", "status"
+        peer_message, "summary", "entries", "copies", "leases", "nonce", "beat", "status", "wanted"
     )
     if isinstance(peer_message, Append):
         detail += "".join(
             f", {type(item).__name__} {item.seq}" for item in peer_message.entries[:4]
         )
+    if isinstance(peer_message, Pull):
+        detail += "".join(
+            f", Put {first} to {last} of epoch {epoch}"
+            for epoch, first, last in peer_message.wanted[:4]
+        )
     if getattr(peer_message, "granted", None) is False:
-        detail += " refused"
+        detail += ", refused"
     return detail
 
 
@@ -67,5 +73,7 @@ def message(source: str, target: str, frame: Frame) -> Message:
     ]
     shown = significant or frame.messages
     kinds = "+".join(dict.fromkeys(type(item).__name__ for item in shown))
-    detail = "; ".join(map(_detail, significant))
+    detail = "; ".join(map(_detail, significant[:3]))
+    if len(significant) > 3:
+        detail += f" and {len(significant) - 3} more"
     return Message(source, target, kinds, detail, routine=not significant)

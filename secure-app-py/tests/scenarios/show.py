@@ -30,11 +30,14 @@ from typing import Any
 
 from secure_store.core.replication.messages import (
     Ack,
+    Hello,
     LeaseGrant,
     LeaseRequest,
     Ping,
     PrimaryDurable,
     Records,
+    SnapshotBegin,
+    Welcome,
 )
 from secure_store.core.replication.witness import Claim, Inquire, Outcome, Renew, Verdict
 from store_support.sim_failover import WitnessHarness
@@ -83,6 +86,10 @@ class StoryView:
                 detail = f"{outcome.value}, epoch {witness_record.epoch}"
             case Claim(epoch=epoch):
                 detail = f"epoch {epoch + 1}"
+            case Hello(epoch=epoch, last=last) | Welcome(epoch=epoch, last=last):
+                detail = f"epoch {epoch}, my log ends at record {last.seq}"
+            case SnapshotBegin(position=position):
+                detail = f"up to record {position.seq}"
             case Records(records=records):
                 detail = ", ".join(f"record {item.seq}" for item in records)
             case PrimaryDurable(seq=seq):

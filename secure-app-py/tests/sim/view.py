@@ -10,6 +10,18 @@ LEGEND = (
     "record. While the nodes are in step, the primary acknowledges only writes that the replica "
     "has."
 )
+# Payloads, and identifiers that mean nothing to a reader.
+HIDDEN_FIELDS = (
+    "connection",
+    "records",
+    "rows",
+    "hash",
+    "sent_ms",
+    "cluster_id",
+    "log_id",
+    "witness_id",
+    "reachable_witness_id",
+)
 
 
 def node_row(node: Any) -> Row:
@@ -38,7 +50,7 @@ def node_row(node: Any) -> Row:
 def message(source: str, target: str, sent: Any) -> Message:
     """Describe a simulated packet for display."""
     sent = getattr(sent, "message", sent)  # Unwrap a stream segment.
-    detail = format_fields(sent, "connection", "records", "rows", "cluster_id")
+    detail = format_fields(sent, *HIDDEN_FIELDS)
     if records := getattr(sent, "records", ()):
-        detail = f"{records[0].seq} to {records[-1].seq} {detail}"
+        detail = f"{records[0].seq} to {records[-1].seq}, {detail}".removesuffix(", ")
     return Message(source, target, type(sent).__name__, detail)
