@@ -2,17 +2,19 @@
 
 import argparse
 from dataclasses import replace
+from functools import cache
 
 import pytest
 
 from testkit import story
-from testkit.browser import Visitor
+from testkit.browser import PHONE_VIEWPORT, Visitor
 from testkit.visualize import Recording, page, scenarios
 
 pytest_plugins = ("testkit.browser",)
 pytestmark = [pytest.mark.full, pytest.mark.cluster, pytest.mark.asyncio(loop_scope="session")]
 
 
+@cache
 def record_story(name: str, *, traced: bool = False) -> Recording:
     options = argparse.Namespace(heartbeats=False, frames=200, html=traced)
     return scenarios.record(*story.load_stories()[name], options)
@@ -36,7 +38,7 @@ async def test_viewer_escapes_text_and_steps_with_keys_and_slider(visitor: Visit
     assert await tab.inner_text("#verdict") == figure_8.verdict
 
 
-FIND_LABEL_PROBLEMS = """() => {
+FIND_LAYOUT_PROBLEMS = """(mustFit) => {
   const [menu, slider, diagram] = ["recordings", "slider", "diagram"].map(
     (id) => document.getElementById(id));
   const problems = [];
@@ -64,17 +66,27 @@ FIND_LABEL_PROBLEMS = """() => {
         report("the delivered message has no label");
       }
       if (document.documentElement.scrollWidth > innerWidth) report("the page is too wide");
+      if (!mustFit) continue;
+      if (document.documentElement.scrollHeight > innerHeight) report("the page is too tall");
+      for (const part of document.querySelectorAll("#nodes, #description, .boxes")) {
+        if (part.scrollHeight > part.clientHeight || part.scrollWidth > part.clientWidth) {
+          report(`${part.id || part.className} must be scrolled`);
+        }
+      }
+      const listing = document.getElementById("listing");
+      if (listing.offsetParent && listing.clientHeight < 150) report("too little code is visible");
     }
   }
   return [problems, labelCount];
 }"""
 
 
-@pytest.mark.parametrize("size", [(390, 844), (1280, 800)])
-async def test_labels_never_overlap_in_any_story(visitor: Visitor, size: tuple[int, int]) -> None:
+@pytest.mark.parametrize("size", [PHONE_VIEWPORT, (1366, 768), (1366, 650)])
+async def test_every_step_of_every_story_fits(visitor: Visitor, size: tuple[int, int]) -> None:
+    recordings = [record_story(name, traced=True) for name in story.load_stories()]
     tab = await visitor.open("about:blank", size=size)
-    await tab.set_content(page.render([record_story(name) for name in story.load_stories()]))
-    problems, label_count = await tab.evaluate(FIND_LABEL_PROBLEMS)
+    await tab.set_content(page.render(recordings))
+    problems, label_count = await tab.evaluate(FIND_LAYOUT_PROBLEMS, size != PHONE_VIEWPORT)
     assert problems == []
     assert label_count > 1_000
 
@@ -87,6 +99,21 @@ async def test_code_is_marked_and_other_functions_can_be_selected(visitor: Visit
     assert await tab.locator("#listing mark", has_text="Event.LOAD").count() == 1
     await tab.get_by_label("Function").select_option(label="CacheController.submit")
     assert (await tab.inner_text("#listing")).startswith("def submit(")
+
+
+async def test_arrow_keys_step_from_the_code_and_the_menus(visitor: Visitor) -> None:
+    recordings = [record_story(name, traced=True) for name in ("lru", "election", "mesi")]
+    tab = await visitor.open("about:blank")
+    await tab.set_content(page.render(recordings))
+    await tab.get_by_label("Story").focus()
+    for recording in recordings[1:]:
+        await tab.keyboard.press("ArrowDown")
+        assert await tab.inner_text("h1") == recording.title
+    for frame, target in enumerate(("#recordings", "#listing", "#functions"), 1):
+        await tab.locator(target).focus()
+        await tab.keyboard.press("ArrowRight")
+        assert await tab.get_by_role("slider").input_value() == str(frame)
+    assert await tab.inner_text("h1") == recordings[-1].title
 
 
 async def test_failure_without_messages_opens_at_its_last_step(visitor: Visitor) -> None:

@@ -3,7 +3,9 @@
 const RIGHT_MARGIN_PX = 170; // Space for the messages that are in flight.
 const MIN_STEP_PX = 34;
 const MAX_STEP_PX = 110;
-const MIN_LANE_GAP_PX = 44;
+const MIN_LANE_GAP_PX = 36; // Enough for a label between two lanes.
+const MAX_LANE_GAP_PX = 120;
+const VERTICAL_MARGIN_PX = 16;
 const LANE_HEIGHT_PX = 16;
 const LABEL_HEIGHT_PX = 17;
 const LABEL_FONT_PX = 12;
@@ -92,8 +94,11 @@ function labelArrow(line, lines, occupied, layout) {
   const width = textWidth(message.kind) + 4;
   const beside = width / 2 + 8;
   const places = status === "in-flight" ? [{ x: x2 + beside, y: y2 }] : [];
+  const shares = [0.5, 0.35, 0.65, 0.25, 0.75, 0.15, 0.85, 0.1, 0.9];
+  // If the lanes are close together, only the middle of a gap has room for a label.
+  shares.push(...layout.gapCenters.map((y) => (y - y1) / (y2 - y1)).filter((share) => share > 0 && share < 1));
   for (const offset of { current: [-beside, beside, 0], past: [0, -beside, beside] }[status] ?? []) {
-    for (const share of [0.5, 0.35, 0.65, 0.25, 0.75, 0.15, 0.85, 0.1, 0.9]) {
+    for (const share of shares) {
       const x = x1 + (x2 - x1) * share + offset;
       if (Math.min(x, x - offset) < layout.left && status === "past") continue;
       places.push({ x: clamp(x, layout.left + width / 2, layout.width - width / 2), y: y1 + (y2 - y1) * share });
@@ -112,17 +117,20 @@ function labelArrow(line, lines, occupied, layout) {
 function drawDiagram({ frames, arrows, nodeNames }, current) {
   const diagram = byId("diagram");
   if (!diagram.clientWidth) return;
-  const scale = parseFloat(getComputedStyle(document.documentElement).fontSize) / 16;
-  const width = diagram.clientWidth / scale;
-  const laneGap = Math.max(MIN_LANE_GAP_PX, 176 / Math.max(nodeNames.length - 1, 1));
-  const height = laneGap * Math.max(nodeNames.length - 1, 0) + 36;
+  // The page's layout sets the size. If the lanes do not fit into it, the whole drawing shrinks.
+  const gapCount = Math.max(nodeNames.length - 1, 1);
+  const fontScale = parseFloat(getComputedStyle(document.documentElement).fontSize) / 16;
+  const scale = Math.min(fontScale, diagram.clientHeight / (gapCount * MIN_LANE_GAP_PX + 2 * VERTICAL_MARGIN_PX));
+  const [width, height] = [diagram.clientWidth / scale, diagram.clientHeight / scale];
+  const laneGap = Math.min(MAX_LANE_GAP_PX, (height - 2 * VERTICAL_MARGIN_PX) / gapCount);
   const left = 20 + Math.max(0, ...nodeNames.map((name) => textWidth(name, NAME_FONT_PX)));
   const plotWidth = Math.max(width - left - RIGHT_MARGIN_PX, MIN_STEP_PX);
   const step = Math.min(MAX_STEP_PX, Math.max(MIN_STEP_PX, plotWidth / frames.length));
   const firstFrame = Math.max(0, current - Math.floor(plotWidth / step));
   const x = (frame) => left + (frame - firstFrame) * step;
-  const y = (name) => 18 + nodeNames.indexOf(name) * laneGap;
-  const layout = { firstFrame, current, x, y, left, width };
+  const y = (name) => height / 2 + (nodeNames.indexOf(name) - gapCount / 2) * laneGap;
+  const gapCenters = nodeNames.slice(1).map((name) => y(name) - laneGap / 2);
+  const layout = { firstFrame, current, x, y, left, width, gapCenters };
 
   const segments = nodeNames.flatMap((name) => laneSegments(frames, name, layout));
   const lines = arrows
@@ -142,7 +150,7 @@ function drawDiagram({ frames, arrows, nodeNames }, current) {
     ...lines.map(createArrow),
     ...segments.flatMap(labelSegment),
     ...labels,
-    svg("rect", { class: "margin", width: left - 4, height }),
+    svg("rect", { class: "margin", x: -4, width: left, height }),
     ...nodeNames.map((name) => svg("text", { class: "name", x: 10, y: y(name) }, name)),
   );
 }

@@ -15,11 +15,14 @@ function drawTable(frame) {
   const previousRows = recording.frames[Math.max(current - 1, 0)].rows;
   const createBox = (box) =>
     html("span", { class: `box ${toneClass(box.tone)} ${box.solid ? "solid" : ""}` }, box.text);
+  // In some columns, the outer element scrolls (see page.css).
+  const createBoxes = (boxes) =>
+    boxes.length ? [html("div", { class: "boxes" }, html("div", {}, ...boxes.map(createBox)))] : [];
   const createCell = (column, value = "", previous = "") =>
     html(
       "td",
       { class: deepEqual(value, previous) ? "" : "changed", "data-column": column },
-      ...(typeof value === "string" ? [value] : value.map(createBox)),
+      ...(typeof value === "string" ? [value] : createBoxes(value)),
     );
   const createRow = ([name, row]) =>
     html(
@@ -77,9 +80,10 @@ function showFrame(index) {
   drawDescription(recording.frames[current]);
   drawTable(recording.frames[current]);
   drawFigure(recording.frames[current]);
+  dispatchEvent(new Event("frameshown"));
+  // These two take the space that the other parts leave, so they are drawn last.
   drawDiagram(recording, current);
   drawCode(recording.frames[current].code, recording.sources);
-  dispatchEvent(new Event("frameshown"));
 }
 
 function setPlaying(playing) {
@@ -130,12 +134,13 @@ const keyActions = {
 
 addEventListener("keydown", (event) => {
   const hasModifier = event.altKey || event.ctrlKey || event.metaKey;
-  const needsKeys = event.target.matches("select, pre, input:not(#slider)");
+  // The menus and the code need only the up and down arrows, which are not among these keys.
+  const needsKeys = event.target.matches("input:not(#slider)");
   if (!recording || needsKeys || hasModifier || !keyActions[event.key]) return;
   event.preventDefault();
   keyActions[event.key]();
 });
-addEventListener("resize", () => recording && drawDiagram(recording, current));
+new ResizeObserver(() => recording && drawDiagram(recording, current)).observe(byId("diagram"));
 byId("back").onclick = keyActions.ArrowLeft;
 byId("next").onclick = keyActions.ArrowRight;
 byId("skip").onclick = keyActions.PageDown;

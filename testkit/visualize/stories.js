@@ -21,8 +21,6 @@ storyMenu.hidden = pageData.length < 2;
 storyMenu.onchange = () => {
   selectRecording(storyMenu.selectedIndex);
   history.replaceState(null, "", `#${encodeURIComponent(recording.name)}`);
-  // Move the focus off the menu, so that the arrow keys change the frame and not the story.
-  byId("slider").focus();
 };
 addEventListener("hashchange", selectFromUrl);
 selectFromUrl();

@@ -193,6 +193,7 @@ class RecordedSteps(Steps):
         return self.stored_states[i][1]
 
     def rows(self) -> dict[str, Row]:
+        # The messages are numbered in the order of their production, which is their order here.
         colors = {text: color for color, text in enumerate(self.lsns, 1)}
         rows: dict[str, Row] = {}
         for i, node in enumerate(self.nodes):
@@ -210,7 +211,7 @@ class RecordedSteps(Steps):
                         text in self.inherited
                         or self.outcomes.get(self.batch_of.get(text, "")) == "ok",
                     )
-                    for text in self._held(i)
+                    for text in sorted(self._held(i), key=lambda text: colors.get(text, 0))
                 ),
             }
             if self.uses_ring:
