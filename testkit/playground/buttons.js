@@ -17,8 +17,8 @@ const findOffer = ({ name, label }) =>
 function activate(control) {
   enqueue(async () => {
     const offer = findOffer(control);
-    if (!offer || offer.is_selected) return;
-    await appendStep(playground, offer.step);
+    if (!isReplayed() || !offer || offer.is_selected) return;
+    await appendStep(offer.step);
     showRun();
   });
 }

@@ -1,7 +1,8 @@
-// Shows the run of the selected playground in the viewer, and handles the buttons for the whole run.
+// Shows the run of the selected playground in the viewer, and saves it as a story.
 
 const MAX_EARLIER_NOTES = 30;
 const MAX_EARLIER_FRAMES = 400; // How far back those notes are collected.
+const STORAGE_WARNING = "The browser's storage is full or turned off. To keep a run, save it as a story.";
 
 function showStatus(text, isError = false) {
   if (byId("status").textContent !== text) byId("status").textContent = text;
@@ -21,16 +22,19 @@ function showRun(frameIndex = Infinity) {
 
 // Show what changes with time alone. While Play runs, this is called between the events too.
 function showProgress() {
-  const { steps } = runs[playground];
   const frame = recording.frames[current];
   const figure = showsLatestFrame() ? latestUpdate().figure : frame.figure;
   const timers = figure?.kind === "timers" ? figure : null;
-  sessionStorage.setItem(playground, JSON.stringify(steps));
-  for (const id of ["undo", "reset", "save"]) byId(id).disabled = !steps.length;
+  drawHistoryControls();
   if (pageData[playground].has_network) drawMap(frame, listInFlight(), timers);
   byId("time").textContent = timers ? `${timers.now_ms} ms` : "";
   drawClockControls();
-  showStatus(describeStatus());
+  drawStatus();
+}
+
+function drawStatus() {
+  const warning = hasUnstoredValues() ? STORAGE_WARNING : "";
+  showStatus(`${describeStatus()} ${warning}`.trim(), Boolean(warning || runs[playground].replayError));
 }
 
 const listInFlight = () =>
@@ -48,11 +52,16 @@ function drawEarlierNotes() {
 
 function describeStatus() {
   const { frames, controls, failure, play_left_ms } = latestUpdate();
+  const { steps, replayError } = runs[playground];
+  const progress = `step ${countPlayedSteps() + 1} of ${steps.length}`;
+  if (replayError) return `The replay has stopped at ${progress}. ${replayError}`;
+  if (!isReplayed()) return `Replaying ${progress}.`;
   if (!showsLatestFrame()) return "This is an earlier event. Move the slider to its end to continue.";
   if (failure) return "This step has failed. Save the story, or go back.";
   if (!controls.length) return "This run has reached its maximum length. Save the story, go back or start over.";
   if (pageData[playground].can_play && !play_left_ms) return "Play has reached its time limit. Continue by clicking, go back or start over.";
-  if (!frames.length && !isRunStep(runs[playground].steps.at(-1))) return "Time has passed, but no timer had an effect. Repeat it, or try a fault.";
+  if (!frames.length && !isRunStep(steps.at(-1))) return "Time has passed, but no timer had an effect. Repeat it, or try a fault.";
+  if (!steps.length && loadClearedSteps().length) return '"Go back" returns to the previous run.';
   return "";
 }
 
@@ -66,34 +75,23 @@ function saveStory() {
   showStatus(`Move the downloaded file into the project, and replay it with: make story ${name}`);
 }
 
-// Show the playground that the URL names. After a reload, play its stored steps again.
+// Show the playground that the URL names. When it is first opened, replay its stored steps.
 async function selectPlayground() {
   const name = Object.keys(pageData).find((key) => location.hash === `#${key}`) ?? Object.keys(pageData)[0];
-  const storedSteps = runs[name] ? [] : JSON.parse(sessionStorage.getItem(name) ?? "[]");
-  runs[name] ??= { steps: [], updates: [await fetchUpdate(name, [])] };
-  try {
-    for (const [index, step] of storedSteps.entries()) {
-      showStatus(`Replaying step ${index + 1} of ${storedSteps.length}`);
-      await replayStep(name, step);
-    }
-  } finally {
-    playground = name;
-    for (const link of byId("protocols").children) link.setAttribute("aria-current", link.hash === `#${name}`);
-    drawTask();
-    showRun();
-  }
+  runs[name] ??= { updates: [await fetchUpdate(name, [])], steps: loadSteps(name) };
+  playground = name;
+  for (const link of byId("protocols").children) link.setAttribute("aria-current", link.hash === `#${name}`);
+  drawTask();
+  startReplay();
 }
 
-// Return a handler that stops Play, and then runs a job.
-const whilePaused = (job) => () =>
-  enqueue(() => {
-    pause();
-    return job();
-  });
-
-function goBackTo(stepCount) {
-  keepSteps(Math.max(stepCount, 0));
-  showRun();
+function createPlaygroundLink([name, { title }]) {
+  const link = html("a", { href: `#${name}` }, title);
+  // After a failed attempt, the URL already names the playground, so a click causes no "hashchange".
+  link.onclick = () => {
+    if (link.hash === location.hash) whilePaused(selectPlayground)();
+  };
+  return link;
 }
 
 addEventListener("rowscreated", ({ detail: rows }) => addNodeButtons(rows));
@@ -105,17 +103,15 @@ addEventListener("frameshown", () => {
   showProgress();
 });
 addEventListener("hashchange", whilePaused(selectPlayground));
-byId("undo").onclick = whilePaused(() => goBackTo(runs[playground].steps.length - 1));
-byId("reset").onclick = whilePaused(() => goBackTo(0));
 byId("save").onclick = whilePaused(saveStory);
 // These buttons only browse the events. Their labels must not be confused with "Go back".
 byId("back").textContent = "Earlier";
 byId("next").textContent = "Later";
 byId("description").classList.add("panel");
-byId("description").prepend(html("p", { id: "status", role: "status" }));
+byId("description").prepend(byId("status-bar"));
 byId("description").append(
   html("div", { id: "earlier", hidden: "" }, html("h3", { class: "muted" }, "Before that, newest first"), html("ul", { id: "earlier-notes" })),
 );
-const protocolLinks = Object.entries(pageData).map(([name, { title }]) => html("a", { href: `#${name}` }, title));
+const protocolLinks = Object.entries(pageData).map(createPlaygroundLink);
 document.querySelector("header").append(html("nav", { id: "protocols", "aria-label": "Protocol" }, ...protocolLinks));
 enqueue(selectPlayground);

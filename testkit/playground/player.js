@@ -11,11 +11,12 @@ const MAX_SLICE_MS = 200;
 let playback = null;
 
 const selectedSlowdown = () => SLOWDOWNS[byId("speed").valueAsNumber];
+const playLeftMs = () => (isReplayed() ? latestUpdate().play_left_ms : 0);
 
 function drawClockControls() {
   const label = playback ? "Pause" : "Play";
   if (byId("run").textContent !== label) byId("run").textContent = label;
-  byId("run").disabled = !playback && !(recording && latestUpdate().play_left_ms);
+  byId("run").disabled = !playback && !(playground && playLeftMs());
   byId("slowdown").textContent = `${selectedSlowdown()}× slower`;
   byId("speed").setAttribute("aria-valuetext", `${selectedSlowdown()} times slower than real time`);
   // A screen reader could not keep up with the events.
@@ -33,16 +34,16 @@ async function playSlice(state) {
   const nowMs = performance.now();
   state.owedMs += Math.min(nowMs - state.lastMs, MAX_SLICE_MS) / selectedSlowdown();
   state.lastMs = nowMs;
-  const durationMs = Math.min(Math.floor(state.owedMs), latestUpdate().play_left_ms);
+  const durationMs = Math.min(Math.floor(state.owedMs), playLeftMs());
   if (durationMs) {
     state.owedMs -= durationMs;
-    const { frames, controls } = await appendStep(playground, ["run", durationMs], { continuesRun: state.hasStep });
+    const { frames, controls } = await appendStep(["run", durationMs], { continuesRun: state.hasStep });
     state.hasStep = true;
     // The user may have moved to an earlier event while the request was in flight.
     if (frames.length || !controls.length) showRun(showsLatestFrame() ? Infinity : current);
     else showProgress();
   }
-  if (!latestUpdate().play_left_ms) pause();
+  if (!playLeftMs()) pause();
 }
 
 async function play() {
@@ -58,6 +59,8 @@ async function play() {
 byId("speed").max = SLOWDOWNS.length - 1;
 byId("speed").value = SLOWDOWNS.indexOf(DEFAULT_SLOWDOWN);
 byId("speed").oninput = drawClockControls;
+// The focused control takes the arrow keys, which should step through the events after a click.
+byId("speed").onpointerup = () => byId("speed").blur();
 // The click is queued like any other, so it takes effect after a slice that is in flight.
 byId("run").onclick = () => enqueue(() => void (playback ? pause() : play()));
 document.addEventListener("visibilitychange", () => document.hidden && pause());

@@ -1,18 +1,27 @@
 // The state of the page: for each playground, the steps so far and the server's update for each of
 // them (see session.py).
+//
+// The steps are the student's work, and change only through `setSteps`, after a click. The updates
+// are derived from them. A replay fetches the missing updates and never writes the steps, so it can
+// be interrupted at any moment.
 
-const REPLAY_DELAY_MS = 400;
+const PREPARE_DELAY_MS = 400;
 const MAX_REPLAYED_SLICE_MS = 1000; // A long Play is replayed in slices, which keeps the page responsive.
 
-const runs = {}; // For each playground, its `steps` and its `updates`. The first update is the setup.
+// For each playground that has been opened:
+//   steps        The clicked steps. The array is replaced, never modified.
+//   updates      The update of the setup, and then one for each step that has been played.
+//   replayError  The reason why the replay has stopped before the last step, or "".
+const runs = {};
 let playground; // The name of the one on screen.
 let jobs = Promise.resolve();
 let jobCount = 0;
-let replayTimer;
+let prepareTimer;
 
 const latestUpdate = () => runs[playground].updates.at(-1);
-const showsLatestFrame = () => current === recording.frames.length - 1;
-const isRunStep = (step) => step?.[0] === "run";
+const countPlayedSteps = () => runs[playground].updates.length - 1;
+const isReplayed = () => countPlayedSteps() === runs[playground].steps.length;
+const showsLatestFrame = () => isReplayed() && current === recording.frames.length - 1;
 
 // Run a job after all earlier ones, so that quick clicks are neither lost nor reordered. A job in
 // the background does not make the page appear busy.
@@ -40,73 +49,94 @@ function mergeRuns(steps) {
   return merged;
 }
 
+// Send steps to the server, and return the body of its response.
 async function postSteps(action, name, steps) {
-  const response = await fetch(`${action}/${name}`, { method: "POST", body: JSON.stringify(steps) }).catch(() => {
-    throw new Error("The playground's server does not respond. Start it again, and repeat the click.");
-  });
-  if (!response.ok) throw new Error(await response.text());
-  return response;
+  const reportNoResponse = () => {
+    throw new Error("The playground's server does not respond. Start it again, and then retry.");
+  };
+  const response = await fetch(`${action}/${name}`, { method: "POST", body: JSON.stringify(steps) }).catch(reportNoResponse);
+  const body = await response.text().catch(reportNoResponse);
+  if (!response.ok) throw new Error(body);
+  return body;
 }
 
 const listColumns = (frames) => frames.flatMap((frame) => Object.values(frame.rows).flatMap(Object.keys));
 
 async function fetchUpdate(name, steps) {
-  const update = await (await postSteps("play", name, steps)).json();
+  const update = JSON.parse(await postSteps("play", name, steps));
   return { ...update, columns: [...new Set(listColumns(update.frames))] };
+}
+
+// Return the update of `step`, which follows `earlierSteps`.
+function fetchStep(earlierSteps, step) {
+  clearTimeout(prepareTimer);
+  return fetchUpdate(playground, [...mergeRuns(earlierSteps), step]);
+}
+
+// Return one update for two consecutive slices of a `run` step.
+const joinUpdates = (earlier, later) => ({
+  ...later,
+  frames: earlier.frames.concat(later.frames),
+  ended_arrows: earlier.ended_arrows.concat(later.ended_arrows),
+  columns: [...new Set([...earlier.columns, ...later.columns])],
+  sources: { ...earlier.sources, ...later.sources },
+});
+
+// Change and store the steps of the run on screen. Keep the updates of the steps that it still
+// begins with.
+function setSteps(steps) {
+  const run = runs[playground];
+  const firstChange = run.steps.findIndex((step, index) => !deepEqual(step, steps[index]));
+  if (firstChange >= 0) run.updates.splice(firstChange + 1);
+  run.steps = steps;
+  storeSteps(playground, steps);
 }
 
 // Play a step, and return its update. With `continuesRun`, it becomes part of the previous `run`
 // step, so that "Go back" removes both.
-async function appendStep(name, step, { continuesRun = false } = {}) {
-  clearTimeout(replayTimer);
-  const { steps, updates } = runs[name];
-  const update = await fetchUpdate(name, [...mergeRuns(steps), step]);
-  if (continuesRun && isRunStep(steps.at(-1))) {
-    const earlier = updates.pop();
-    updates.push({
-      ...update,
-      frames: earlier.frames.concat(update.frames),
-      ended_arrows: earlier.ended_arrows.concat(update.ended_arrows),
-      columns: [...new Set([...earlier.columns, ...update.columns])],
-      sources: { ...earlier.sources, ...update.sources },
-    });
-    steps.push(...mergeRuns([steps.pop(), step]));
-  } else {
-    updates.push(update);
-    steps.push(step);
-  }
+async function appendStep(step, { continuesRun = false } = {}) {
+  const { steps, updates } = runs[playground];
+  const [earlier, update] = [updates.at(-1), await fetchStep(steps, step)];
+  const isJoined = continuesRun && isRunStep(steps.at(-1));
+  setSteps(isJoined ? [...steps.slice(0, -1), ...mergeRuns([steps.at(-1), step])] : [...steps, step]);
+  updates.push(isJoined ? joinUpdates(earlier, update) : update);
   return update;
 }
 
-async function replayStep(name, step) {
-  if (!isRunStep(step)) return appendStep(name, step);
-  for (let doneMs = 0; doneMs < step[1]; doneMs += MAX_REPLAYED_SLICE_MS) {
-    await appendStep(name, ["run", Math.min(MAX_REPLAYED_SLICE_MS, step[1] - doneMs)], { continuesRun: doneMs > 0 });
+// Fetch the first update that is missing.
+async function replayNextStep() {
+  const { steps, updates } = runs[playground];
+  const [earlierSteps, step] = [steps.slice(0, countPlayedSteps()), steps[countPlayedSteps()]];
+  const slice = (doneMs) => ["run", Math.min(MAX_REPLAYED_SLICE_MS, step[1] - doneMs)];
+  let update = await fetchStep(earlierSteps, isRunStep(step) ? slice(0) : step);
+  // If a slice fails or reaches a limit, it has no controls, and the server accepts no further one.
+  for (let doneMs = MAX_REPLAYED_SLICE_MS; isRunStep(step) && doneMs < step[1] && update.controls.length; doneMs += MAX_REPLAYED_SLICE_MS) {
+    update = joinUpdates(update, await fetchStep([...earlierSteps, ["run", doneMs]], slice(doneMs)));
   }
+  updates.push(update);
 }
 
-function keepSteps(count) {
-  const name = playground;
-  runs[name].steps.length = count;
-  runs[name].updates.length = count + 1;
-  // A cluster cannot run backward, so let the server replay the steps before the next click.
-  clearTimeout(replayTimer);
-  replayTimer = setTimeout(() => {
-    postSteps("prepare", name, mergeRuns(runs[name].steps)).catch((error) => showStatus(error.message, true));
-  }, REPLAY_DELAY_MS);
+// A cluster cannot run backward, so let the server replay the steps before the next click. This
+// only saves time: if it fails, that click reports the error.
+function prepareServer() {
+  const [name, steps] = [playground, mergeRuns(runs[playground].steps)];
+  clearTimeout(prepareTimer);
+  prepareTimer = setTimeout(() => postSteps("prepare", name, steps).catch(console.warn), PREPARE_DELAY_MS);
 }
 
 // Return all updates of the playground on screen as one recording for the viewer.
 function assembleRecording() {
   const { updates } = runs[playground];
   const { legend, failure, in_flight } = latestUpdate();
+  const columns = new Set(updates.flatMap((update) => update.columns));
+  columns.delete("cannot reach"); // The map shows the cut links, and the logs need the space.
   return {
     title: `Playground: ${pageData[playground].title}`,
     legend,
     failure,
     verdict: failure && `FAILED ${failure}`,
     frames: updates.flatMap((update) => update.frames),
-    columns: [...new Set(updates.flatMap((update) => update.columns))],
+    columns: [...columns],
     arrows: [...updates.flatMap((update) => update.ended_arrows), ...in_flight],
     sources: Object.assign({}, ...updates.map((update) => update.sources)),
   };

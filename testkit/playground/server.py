@@ -24,11 +24,13 @@ MAX_BODY_BYTES: Final = 100 * MAX_STEPS
 _ASSETS: Final = (
     "controls.html",
     "controls.css",
+    "storage.js",
     "runs.js",
     "map.js",
     "buttons.js",
     "tasks.js",
     "player.js",
+    "history.js",
     "controls.js",
 )
 _PAGE_HEADERS: Final = {"Cache-Control": "no-store", "X-Frame-Options": "DENY"}

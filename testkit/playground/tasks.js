@@ -1,7 +1,7 @@
 // The tasks above the playground (see `Protocol.tasks` in protocol.py).
 
 const taskKey = () => `${playground}-task`;
-const taskIndex = () => Number(sessionStorage.getItem(taskKey())) % pageData[playground].tasks.length;
+const taskIndex = () => (Number(tabStorage.get(taskKey())) || 0) % pageData[playground].tasks.length;
 
 function drawTask() {
   const { tasks } = pageData[playground];
@@ -13,6 +13,6 @@ function drawTask() {
 }
 
 byId("next-task").onclick = () => {
-  sessionStorage.setItem(taskKey(), taskIndex() + 1);
+  tabStorage.set(taskKey(), taskIndex() + 1);
   drawTask();
 };
