@@ -10,6 +10,7 @@ import pytest_asyncio
 from playwright.async_api import expect
 
 from testkit import story
+from testkit.browser import TIMEOUT_MS
 from testkit.playground import session
 from testkit.playground.protocol import PLAYGROUNDS, list_clicks, load_protocol
 from testkit.playground.server import serve
@@ -102,7 +103,7 @@ async def reload_and_hold_replay(tab, step_count):
 
     await tab.route("**/play/*", hold)
     await tab.reload()
-    return await held
+    return await asyncio.wait_for(held, TIMEOUT_MS / 1000)
 
 
 async def select_top_speed(tab):
@@ -316,7 +317,7 @@ async def test_stopped_replay_can_be_retried_or_left(visitor, url):
     assert await read_state(tab) == expected
 
 
-async def test_run_is_kept_while_a_bug_in_a_core_stops_its_replay(visitor, monkeypatch):
+async def test_run_survives_while_a_bug_in_a_core_stops_its_replay(visitor, monkeypatch):
     visitor.expect_error("400")
     steps = [["campaign", 3], ["campaign", 2], ["crash", 5], ["crash", 4]]
     with monkeypatch.context() as patch:
