@@ -1,8 +1,11 @@
 """Tests for the HTTP server: parity with aiohttp, pipelining, timeouts and limits."""
 
 import asyncio
+import contextlib
+import gc
 import io
 import itertools
+import socket
 import ssl
 
 import aiohttp
@@ -236,6 +239,25 @@ async def test_stop_finishes_requests_in_flight_and_closes_idle_connections() ->
             writer.close()
         with pytest.raises(OSError, match=r"refused|Connect"):
             await asyncio.open_connection("127.0.0.1", port)
+
+
+@pytest.mark.parametrize("iterations", range(5))
+def test_stop_closes_a_connection_at_each_stage_of_its_acceptance(iterations: int) -> None:
+    """An embedded node runs on the application's event loop, which is usually asyncio's own."""
+
+    async def main() -> None:
+        server = HttpServer("test")
+        with socket.create_server(("127.0.0.1", 0)) as listener:
+            await server.listen(listener, None)
+            client = socket.create_connection(listener.getsockname(), timeout=10)
+            for _ in range(iterations):
+                await asyncio.sleep(0)
+            await server.stop(1)
+        with client, contextlib.suppress(ConnectionResetError):
+            assert await asyncio.to_thread(client.recv, 1) == b""
+
+    asyncio.run(main(), loop_factory=asyncio.EventLoop)
+    gc.collect()  # An abandoned transport warns when it is collected.
 
 
 async def test_server_reports_not_ready_until_it_serves() -> None:
