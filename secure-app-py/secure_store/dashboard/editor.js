@@ -11,6 +11,8 @@ function write(session, path, body) {
   return session.request(path, { method: "POST", body, headers: { "X-Forward": "true" } });
 }
 
+const loadHistory = (session, key) => session.request(`history?${new URLSearchParams({ key })}`);
+
 /** Let the user create a secret. `prefix` is the start of the suggested key. */
 export function createSecret(session, prefix) {
   openEditor(session, { key: prefix, isNew: true, expectedVersion: 0 });
@@ -28,10 +30,10 @@ export async function editSecret(session, key, current, outdated) {
   openEditor(session, { key, ...input, current, outdated, expectedVersion: current.version, expiry: await loadExpiry(session, key) });
 }
 
-/** Return whether a key was destroyed and then written up to the version `seen` again, so that `expected_version` would match. */
+/** Return whether a new value has the version number of `seen`. Numbers start again after a key is destroyed, and `expected_version` cannot detect that. */
 async function wasRecreated(session, key, seen) {
   try {
-    const newest = (await session.request(`history?${new URLSearchParams({ key })}`)).versions.at(-1);
+    const newest = (await loadHistory(session, key)).versions.at(-1);
     return newest.version === seen.version && newest.created_ms !== seen.created_ms;
   } catch (error) {
     if (error.status === NOT_FOUND) return false;
@@ -41,7 +43,7 @@ async function wasRecreated(session, key, seen) {
 
 /** Return the deadline and the lifetime of a key's newest version, or null if a new version needs no `ttl_ms`. */
 async function loadExpiry(session, key) {
-  const history = await session.request(`history?${new URLSearchParams({ key })}`);
+  const history = await loadHistory(session, key);
   const { created_ms: createdMs, expires_ms: deadlineMs, readable } = history.versions.at(-1);
   // The node starts a new period by itself for a key that has a default TTL.
   if (!deadlineMs || history.default_ttl_ms) return null;
