@@ -57,8 +57,7 @@ class Route:
         headers: OpenAPI parameter objects for request headers. A write must not have a conditional
             header or an `Idempotency-Key` that is not listed here.
         description: What the operation does, in Markdown, for the OpenAPI document.
-        body_is_raw: Whether the handler needs the bytes of the body as they were sent. Any other
-            body is JSON, which is converted from its declared charset to UTF-8.
+        body_is_raw: Whether the body may be any bytes, instead of JSON.
         body_is_optional: Whether the request body may be omitted.
         body_variants: JSON schemas, exactly one of which the body must match.
         streams: Whether the handler is a coroutine function that takes aiohttp's request and

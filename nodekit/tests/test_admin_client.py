@@ -92,14 +92,22 @@ def test_url_without_scheme_uses_https_if_ca_is_given(tmp_path):
     )
 
 
-@pytest.mark.parametrize("encoding", ["utf-8", "utf-8-sig", "utf-16"])
+@pytest.mark.parametrize("encoding", ["utf-8", "utf-8-sig"])
 @pytest.mark.parametrize("end", ["", "\n", "\r\n"])
-def test_stdin_is_decoded_from_any_unicode_encoding(encoding, end):
+def test_stdin_is_decoded_from_utf_8(encoding, end):
     result = CliRunner().invoke(program, ["echo"], f"café\r\nau lait{end}".encode(encoding))
     assert result.stdout == '"café\\r\\nau lait"\n'
 
 
-@pytest.mark.parametrize(("data", "message"), [(b"caf\xe9", "not UTF-8"), (b"NaN", "not JSON")])
+@pytest.mark.parametrize(
+    ("data", "message"),
+    [
+        (b"caf\xe9", "not UTF-8"),
+        ("1".encode("utf-16"), "convert it"),
+        ("1".encode("utf-16-le"), "convert it"),
+        (b"NaN", "not JSON"),
+    ],
+)
 def test_invalid_stdin_is_rejected(data, message):
     result = CliRunner().invoke(program, ["echo", "--json"], data)
     assert result.exit_code == 2

@@ -44,21 +44,17 @@ def test_legacy_code_page_is_rejected_with_position(tmp_path: Path) -> None:
 
 
 def test_truncated_utf_16_is_rejected() -> None:
-    with pytest.raises(encoding.TextError, match="not valid UTF-16-LE"):
+    with pytest.raises(encoding.TextError, match="not UTF-16-LE"):
         encoding.decode(codecs.BOM_UTF16_LE + b"a\x00b")
 
 
 @pytest.mark.parametrize("json", ['{"a":"é"}', "1", '"x"', "[]", " {}"])
-def test_json_is_converted_to_utf_8(json: str) -> None:
-    plain = json.encode()
-    assert encoding.to_utf8(plain) is plain
-    assert encoding.to_utf8(codecs.BOM_UTF8 + plain) == plain
-    for codec in ("utf-16", "utf-16-le", "utf-16-be", "utf-32"):
-        assert encoding.to_utf8(json.encode(codec)) == plain
+def test_json_is_decoded_from_any_unicode_encoding(json: str) -> None:
+    for codec in ("utf-8", "utf-8-sig", "utf-16", "utf-16-le", "utf-16-be", "utf-32"):
+        assert encoding.decode(json.encode(codec)) == json
 
 
 def test_empty_input_is_valid(tmp_path: Path) -> None:
     file = tmp_path / "empty"
     file.write_bytes(codecs.BOM_UTF8)
     assert encoding.read_stripped(file) == ""
-    assert encoding.to_utf8(b"") == b""

@@ -36,35 +36,20 @@ def test_repeated_byte_order_marks_are_removed() -> None:
     assert json_body.decode(codecs.BOM_UTF8 * 5000 + BODY.encode(), decoder).key == "café"
 
 
-def test_declared_charset_is_used() -> None:
-    for charset in ("latin-1", "windows-1252", "UTF-16", "utf-16le", "utf-8"):
-        for parameters in (f"; charset={charset}", f';v=1;Charset="{charset}"; w=2'):
-            headers = {"Content-Type": f"application/json{parameters}"}
-            body = json_body.transcode_to_utf8(BODY.encode(charset), headers)
-            assert json_body.decode(body, decoder).key == "café"
-    assert json_body.transcode_to_utf8(BODY.encode(), {}) == BODY.encode()
-    for charset in ("klingon", "ascii", "rot13"):
-        with pytest.raises(ApiError, match="Invalid JSON"):
-            json_body.transcode_to_utf8(BODY.encode(), {"Content-Type": f"a/b; charset={charset}"})
-
-
 @pytest.mark.parametrize(
     ("body", "detail"),
     [
         (b"", "The body is empty"),
         (b"\r\n", "The body is empty"),
         (codecs.BOM_UTF8, "The body is empty"),
-        (b"key=a&value=b", "The body is a form, not JSON"),
+        (b"key=a&value=b", "invalid character (byte 0)"),
         (BODY.encode("cp1252"), "The body is not UTF-8 (0xE9 at byte 11, line 1)"),
+        (BODY.encode("cp1252"), "add charset=utf-8"),
         (b'{"key":"a"', "the body was truncated"),
-        (b"{key: a}", "keys need double quotes"),
-        (rb"{\"key\": \"a\"}", "keys need double quotes"),
-        ("{“key”: “a”}".encode(), "use straight quotes"),
-        ("“a”".encode(), "use straight quotes"),
-        (bytes(10), "invalid character (byte 0)"),
-        (b'{"key":"a","value":1,5}', "(byte 21); numbers use a decimal point"),
-        (rb'{"key":"\ud800"}', "half of a surrogate pair (byte 8)"),
-        (rb'{"key":"\\ud800"', "the body was truncated"),
+        (b"{key: a}", "object keys must be strings (byte 1)"),
+        ("{“key”: “a”}".encode(), "object keys must be strings (byte 1)"),
+        (b'{"key":"a","value":1,5}', "object keys must be strings (byte 21)"),
+        (rb'{"key":"\ud800 and more"}', "surrogate pair"),
         (b'{"key":"a"} x', "trailing characters (byte 13)"),
         (b'{"value":1,"key":2,}', "(byte"),  # An invalid field before the syntax error.
     ],
@@ -80,8 +65,8 @@ def test_invalid_json_error_gives_cause_and_position(body: bytes, detail: str) -
     [
         (b"}", "Unknown field"),
         (b"", "the body was truncated"),
-        (b',"value":1,5}', "numbers use a decimal point"),
-        (rb',"value":"\ud800"}', "half of a surrogate pair"),
+        (b',"value":1,5}', "(byte 1000023)"),
+        (rb',"value":"\ud800 and more"}', "hex escape (byte 1000028)"),
     ],
 )
 def test_large_invalid_body_is_rejected_without_full_decode(end: bytes, message: str) -> None:

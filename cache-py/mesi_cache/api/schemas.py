@@ -11,7 +11,6 @@ from multidict import MultiMapping
 from mesi_cache.core import records
 from mesi_cache.core.stored_form import MAX_KEY_BYTES, MAX_PREFIX_BYTES, UNREADABLE
 from mesi_cache.validation import HEADER_SAFE_TEXT, MAX_BATCH
-from mesi_cache.vendor.nodekit.formats import encoding
 from mesi_cache.vendor.nodekit.formats.json_codec import MAX_DIGITS, has_long_digit_run
 from mesi_cache.vendor.nodekit.http import json_body
 from mesi_cache.vendor.nodekit.http.errors import ApiError
@@ -247,8 +246,8 @@ class CopiesQuery(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
 
 def decode_json[T](body: bytes, decoder: msgspec.json.Decoder[T]) -> T:
     """Decode `body` with `decoder`, or raise a 400 `ApiError`."""
-    value = json_body.decode(body, decoder)
-    body = encoding.to_utf8(body)
+    body = json_body.normalize(body)
+    value = json_body.decode_utf8(body, decoder)
     # An empty array or object does not count as a level. The first check does count it, but needs
     # no copy of the body and passes for almost every request.
     if json_body.is_too_deep(body) and json_body.is_too_deep(_without_empty_containers(body)):

@@ -33,7 +33,6 @@ from message_queue.core.operations import (
     Response,
     Ticket,
 )
-from message_queue.vendor.nodekit.formats import encoding
 from message_queue.vendor.nodekit.http import json_body, request
 from message_queue.vendor.nodekit.http.application import run_handler
 from message_queue.vendor.nodekit.http.errors import ApiError
@@ -406,15 +405,8 @@ def decode_json[T](body: bytes, decoder: msgspec.json.Decoder[T]) -> T:
     Raises:
         ApiError: 400 if the body is invalid or nested too deeply.
     """
-    if not body.isascii():  # Check the encoding here, because `msgspec.Raw` does not validate it.
-        try:
-            body.decode()
-        except UnicodeDecodeError:
-            try:
-                body = encoding.decode(body).encode()
-            except encoding.TextError as error:
-                raise ApiError(400, "Invalid JSON", detail=f"The body is {error}") from None
-    value = json_body.decode(body, decoder)
+    body = json_body.normalize(body)
+    value = json_body.decode_utf8(body, decoder)
     batch = getattr(value, "messages", None)
     # The messages of a batch are siblings, so their opening braces do not add to the depth.
     if may_be_deep(body, len(batch) - 1 if type(batch) is list else 0):

@@ -20,7 +20,6 @@ from message_queue.sqs.sns import actions as sns_actions
 from message_queue.sqs.sns.protocol import API_VERSION, SnsRequest
 from message_queue.vendor.nodekit.http.auth import Tokens
 from message_queue.vendor.nodekit.http.errors import ApiError
-from message_queue.vendor.nodekit.http.json_body import transcode_to_utf8
 from message_queue.vendor.nodekit.http.request import Request
 
 _TARGET_PREFIX: Final = "AmazonSQS."
@@ -152,7 +151,7 @@ def _decode_params(
     decoder: msgspec.json.Decoder[msgspec.Struct], request: Request
 ) -> msgspec.Struct:
     try:
-        return decoder.decode(transcode_to_utf8(request.body, request.headers) or b"{}")
+        return decoder.decode(request.body or b"{}")
     except msgspec.ValidationError as error:
         raise validation_error(error) from None
     except (msgspec.DecodeError, UnicodeDecodeError, RecursionError) as error:

@@ -2,6 +2,7 @@
 
 import hashlib
 import json
+import urllib.error
 import urllib.request
 from pathlib import Path
 
@@ -15,7 +16,7 @@ from queue_support.sqs_clients import SECRET, call, sqs_cluster
 pytestmark = [pytest.mark.cluster, pytest.mark.full]
 
 
-def test_json_is_converted_after_its_signature_is_verified(tmp_path: Path) -> None:
+def test_json_in_another_charset_is_rejected(tmp_path: Path) -> None:
     tokens = [
         {"name": "a", "right": "admin", "sha256": hashlib.sha256(b"admin").hexdigest()},
         {"name": "b", "right": "admin", "access_key": "key", "secret_key": SECRET},
@@ -33,5 +34,8 @@ def test_json_is_converted_after_its_signature_is_verified(tmp_path: Path) -> No
             signed = AWSRequest("POST", cluster.url(0, "/"), headers, text.encode(charset))
             SigV4Auth(Credentials("key", SECRET), "sqs", "eu-west-1").add_auth(signed)
             request = urllib.request.Request(signed.url, signed.data, dict(signed.headers))  # noqa: S310
-            urllib.request.urlopen(request, timeout=20).close()  # noqa: S310 - the test's node
-            assert call(cluster, "admin", "GET", "/consume?queue=q")[1]["body"] == "café"
+            with pytest.raises(urllib.error.HTTPError) as caught:
+                urllib.request.urlopen(request, timeout=20)  # noqa: S310 - the test's node
+            with caught.value as response:
+                assert (response.status, b"Serialization" in response.read()) == (400, True)
+        assert call(cluster, "admin", "GET", "/consume?queue=q")[0] == 204

@@ -13,7 +13,7 @@ from msgspec import Meta
 from secure_store.api.pipeline.request import RequestContext
 from secure_store.core.access.policy import PolicyError, Rule, Verb, check_key, check_path
 from secure_store.core.keyspace.plan import MAX_TXN_OPS
-from secure_store.vendor.nodekit.formats import encoding, strict_json
+from secure_store.vendor.nodekit.formats import strict_json
 from secure_store.vendor.nodekit.formats.json_codec import has_long_digit_run
 from secure_store.vendor.nodekit.http import json_body
 from secure_store.vendor.nodekit.http.errors import ApiError
@@ -348,12 +348,12 @@ def decode_body(body: bytes, struct: Any, *, limit_depth: bool = True) -> Any:
 def _decode[T](
     body: bytes, decoder: msgspec.json.Decoder[T], check_nested_keys: bool, limit_depth: bool = True
 ) -> T:
+    body = json_body.normalize(body)
     try:
-        value = json_body.decode(body, decoder)
+        value = json_body.decode_utf8(body, decoder)
     except ApiError as e:
         e.details.pop("near", None)  # This excerpt of the body may contain a secret.
         raise
-    body = encoding.to_utf8(body)
     if limit_depth and json_body.is_too_deep(body):
         raise ApiError(400, "JSON nested too deeply")
     if check_nested_keys or isinstance(value, msgspec.Struct):
@@ -371,7 +371,7 @@ def reject_duplicate_keys(body: bytes, *, top_level_only: bool) -> None:
 
 def reject_duplicate_op_keys(body: bytes) -> None:
     """Raise a 400 if an operation of a transaction contains a duplicate key."""
-    for op in _ops_decoder.decode(encoding.to_utf8(body))["ops"]:
+    for op in _ops_decoder.decode(json_body.normalize(body))["ops"]:
         reject_duplicate_keys(bytes(op), top_level_only=True)
 
 
@@ -402,12 +402,8 @@ def compact(raw: bytes, field: str = "value") -> bytes:
     """
     try:
         text = msgspec.json.encode(_decode_with_raw_numbers(raw))
-    except UnicodeError:
-        detail = "the value is not valid UTF-8"
-        raise ApiError(400, "Invalid JSON", field=field, detail=detail) from None
     except (msgspec.MsgspecError, ValueError, RecursionError) as e:
-        detail = json_body.describe_decode_error(e, raw)
-        raise ApiError(400, "Invalid JSON", field=field, detail=detail) from None
+        raise ApiError(400, "Invalid JSON", field=field, detail=str(e)) from None
     if len(text) > MAX_VALUE_BYTES:
         raise ApiError(
             413,

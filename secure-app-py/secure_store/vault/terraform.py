@@ -36,7 +36,6 @@ from secure_store.api.schemas import (
 from secure_store.core.access.policy import Verb
 from secure_store.core.access.tokens import Principal
 from secure_store.core.keyspace.plan import CheckOp, DeleteOp, Op, SetOp
-from secure_store.vendor.nodekit.formats import encoding
 from secure_store.vendor.nodekit.http import json_body
 from secure_store.vendor.nodekit.http.errors import ApiError
 from secure_store.vendor.nodekit.system.offload import Worker, run_offloaded
@@ -159,10 +158,7 @@ def _prepare_state(body: bytes) -> tuple[bytes, bool]:
     """
     if not _decode_document(body).is_state:
         raise _not_a_state_error()
-    try:
-        text = msgspec.json.format(encoding.decode(body), indent=-1).encode()
-    except encoding.TextError as e:
-        raise ApiError(400, "Invalid JSON", field="state", detail=f"the state is {e}") from None
+    text = msgspec.json.format(json_body.normalize(body), indent=-1)
     if len(text) <= MAX_VALUE_BYTES and not json_body.is_too_deep(text):
         with suppress(ApiError):  # The text is valid JSON, so only a limit can reject it.
             return compact(text), False
@@ -191,7 +187,7 @@ async def lock(request: RequestContext) -> Response:
     """Acquire a state's lock, or return the holder's lock document with status 423."""
     request.action = "terraform/lock"
     lock_id = (await read_large_json(request, _LockDocument)).ID
-    document = await run_offloaded(compact, encoding.to_utf8(request.body), "lock")
+    document = await run_offloaded(compact, json_body.normalize(request.body), "lock")
     key = _authorize(request, "write", _locked_state_key(_state_key(request)))
 
     async def attempt() -> Response:

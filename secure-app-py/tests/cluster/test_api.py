@@ -70,21 +70,16 @@ async def test_number_text_is_preserved(cluster: Cluster, admin: HttpClient, zer
 
 async def test_body_encodings_and_json_errors(admin: HttpClient) -> None:
     text = '{"key":"café","value":"é"}'
-    latin1_headers = {"Content-Type": "application/json; charset=iso-8859-1"}
-    for body, headers in (
-        (b"\xef\xbb\xbf" + text.encode(), {}),
-        (text.encode("utf-16"), {}),
-        (text.encode("latin-1"), latin1_headers),
-    ):
-        result = await admin.request("POST", "/set", body=body, headers=headers)
+    for body in (text.encode("utf-8-sig"), text.encode("utf-16")):
+        result = await admin.request("POST", "/set", body=body)
         assert (result.status, result.json["key"], result.json["value"]) == (200, "café", "é")
     invalid_bodies = {
-        text.encode("latin-1"): "UTF-8",
+        text.encode("latin-1"): "add charset=utf-8",
         b"": "empty",
-        b"key=a&value=b": "form",
+        b"key=a&value=b": "invalid character (byte 0)",
         b'{"key":"a","value":1,5}': "byte",
-        b"{key:a}": "quotes",
-        rb'{"key":"a","value":"\ud800"}': "half of a surrogate pair",
+        b"{key:a}": "object keys must be strings",
+        rb'{"key":"a","value":"\ud800 and more"}': "(byte",
     }
     for body, expected_detail in invalid_bodies.items():
         reply = await admin.request("POST", "/set", body=body)

@@ -28,7 +28,7 @@ def _parse_backup(data: bytes, source: str) -> Backup:
     from lock_manager.api.backup import Backup, is_intact
 
     try:
-        document = msgspec.json.decode(encoding.to_utf8(data), type=Backup)
+        document = msgspec.json.decode(encoding.decode(data), type=Backup)
     except (msgspec.DecodeError, ValueError, RecursionError) as error:
         commands.fail(f"{source} is not a complete lock manager backup: {error}", 1)
     if not is_intact(document):

@@ -79,7 +79,7 @@ def test_body_is_decoded_from_common_encodings(encoding: str) -> None:
 def test_invalid_json_error_gives_reason() -> None:
     for body, reason in (
         (b"", "empty"),
-        (b"queue=a&body=b", "form"),
+        (b"queue=a&body=b", "invalid character (byte 0)"),
         (b'{"body":"\xe9"}', "UTF-8"),
     ):
         with pytest.raises(ApiError, match="Invalid JSON") as exc_info:

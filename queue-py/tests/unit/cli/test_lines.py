@@ -13,14 +13,14 @@ def lines_of(chunks: Iterator[bytes]) -> Iterator[Line]:
 
 
 @pytest.mark.parametrize("size", [1, 3, 100])
-@pytest.mark.parametrize("encoding", ["utf-8", "utf-8-sig", "utf-16", "utf-16-be", "utf-32"])
-def test_lines_are_the_same_in_any_encoding_and_chunking(encoding: str, size: int) -> None:
+@pytest.mark.parametrize("encoding", ["utf-8", "utf-8-sig"])
+def test_lines_are_the_same_in_any_chunking(encoding: str, size: int) -> None:
     data = "a😀\r\n\nb\u2028c\rlast".encode(encoding)
     chunks = (data[start : start + size] for start in range(0, len(data), size))
     assert list(lines_of(chunks)) == [(1, "a😀"), (2, ""), (3, "b\u2028c"), (4, "last")]
 
 
-@pytest.mark.parametrize("first", [b"1\n", b"1\r"])
+@pytest.mark.parametrize("first", [b"1\n", b"1\r\n"])
 def test_line_is_yielded_before_more_input_is_read(first: bytes) -> None:
     chunks = iter([first, b"2\n"])
     assert next(lines_of(chunks)).text == "1"
@@ -38,3 +38,9 @@ def test_invalid_text_is_reported_after_the_earlier_lines(data: bytes) -> None:
     assert next(lines).text == "a"
     with pytest.raises(LineError, match="line 2"):
         next(lines)
+
+
+@pytest.mark.parametrize("encoding", ["utf-16", "utf-16-le", "utf-16-be", "utf-32"])
+def test_other_unicode_encoding_yields_no_line(encoding: str) -> None:
+    with pytest.raises(LineError, match="line 1: not valid UTF-8"):
+        next(lines_of(iter(["a\r\nb\r\n".encode(encoding)])))

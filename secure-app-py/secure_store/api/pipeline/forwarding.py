@@ -128,7 +128,7 @@ def _build_headers(context: RequestContext) -> Mapping[str, str]:
         if name.lower() in _REQUEST_HEADERS or name.lower().startswith("x-vault-")
     }
     if content_type := context.headers.get("Content-Type"):
-        # The body has already been converted to UTF-8, so its original charset no longer applies.
+        # A node of 0.8.0 would decode the body with the declared charset, which this one ignores.
         headers["Content-Type"] = content_type.partition(";")[0]
     mac = context.service.authenticator.forwarding_mac(context.remote)
     if mac is None:

@@ -93,7 +93,7 @@ def test_duplicate_key_in_policies_file_is_reported(tmp_path: Path, name: str, c
             "one of admin, audit, delete, destroy, list, read, write",
         ),
         ('"pattern":"a","verbs":["read"],', "trailing comma.*line 2"),
-        ('"pattern":"café","verbs":["read"]', "line 2.*legacy code page"),
+        ('"pattern":"café","verbs":["read"]', "line 2.*convert it to UTF-8"),
     ],
 )
 def test_invalid_policies_file_gives_helpful_error(tmp_path: Path, rule: str, message: str) -> None:
