@@ -4,7 +4,6 @@ import asyncio
 import os
 import sqlite3
 import threading
-from concurrent.futures import ThreadPoolExecutor
 from contextlib import closing
 from contextvars import ContextVar
 from itertools import count
@@ -180,74 +179,13 @@ def test_unusable_file_keeps_the_previous_token(tmp_path, caplog, content):
     assert refresh(token) == "second"
 
 
-def test_thread_bound_function_supplies_a_new_token_after_a_rejection(monkeypatch):
-    monkeypatch.setattr(credentials, "TOKEN_WAIT_S", 60)
-    with (
-        closing(sqlite3.connect(":memory:")) as database,
-        scripted(REJECTION % 401, RESPONSE) as server,
-    ):
-
-        def read_token():
-            return database.execute("SELECT ?", ["new" if server.requests else "old"]).fetchone()[0]
-
-        assert send(server, read_token, Limits(30)).status == 200
-    assert [b"Bearer new\r\n" in request for request in server.requests] == [False, True]
-
-
-def test_thread_bound_function_serves_callers_that_are_rejected_together(monkeypatch):
-    """A caller resumes after its call in a thread has failed, and after another caller's calls."""
-
-    def read_token():
-        if threading.current_thread() is not threading.main_thread():
-            released.wait()
-            raise RuntimeError("wrong thread")
-        return tokens.pop(0)
-
-    async def reject_another_caller(duration_s):
-        monkeypatch.setattr(credentials, "TOKEN_WAIT_S", 60)
-        released.set()
-        assert not (await token.compare("old", lambda _: asyncio.sleep(0))).is_replaced
-
-    released, tokens = threading.Event(), ["old", "old", "new"]
-    token = BearerToken(read_token)
-    assert asyncio.run(token.compare("old", reject_another_caller)).is_replaced
-
-
-def test_failure_in_another_thread_does_not_discard_a_new_token(monkeypatch):
-    def read_token():
-        if threading.current_thread() is not threading.main_thread():
-            raise RuntimeError("wrong thread")
-        if (value := next(tokens)) == "new":  # A renewal is rejected during this call.
-            with ThreadPoolExecutor() as pool:
-                assert pool.submit(refresh, token).result() == "old"
-        return value
-
-    monkeypatch.setattr(credentials, "TOKEN_WAIT_S", 60)
-    monkeypatch.setattr(credentials, "HUNG_CALL_S", 0)
-    tokens = iter(["old", "new"])
-    token = BearerToken(read_token)
-    assert refresh(token) == "new"
-
-
-@pytest.mark.parametrize(
-    ("error", "wait_s", "is_rejected"),
-    [(RuntimeError, 60, False), (ConnectionRefusedError, 60, True), (RuntimeError, 0, True)],
-    ids=["valid token", "I/O error", "slow failure"],
-)
-def test_failing_function_stays_out_of_the_callers_thread(monkeypatch, error, wait_s, is_rejected):
-    def read_token():
-        threads.append(threading.current_thread())
-        if len(threads) > 1:
-            raise error
-        return "old"
-
-    monkeypatch.setattr(credentials, "TOKEN_CACHE_S", 0)
-    monkeypatch.setattr(credentials, "TOKEN_WAIT_S", wait_s)
-    threads: list[threading.Thread] = []
-    token = BearerToken(read_token)
-    assert (refresh(token) if is_rejected else token.get()) == "old"
-    assert len(threads) > 1
-    assert threading.current_thread() not in threads[1:]
+def test_thread_bound_function_is_reported_and_stays_out_of_the_callers_thread(caplog):
+    with closing(sqlite3.connect(":memory:")) as database:
+        tokens = iter(["old", "new"])
+        token = BearerToken(lambda: database.execute("SELECT ?", [next(tokens)]).fetchone()[0])
+        assert refresh(token) == "old"
+    assert "ProgrammingError" in caplog.text
+    assert "must work in any thread" in caplog.text
 
 
 def test_function_may_use_its_own_client(monkeypatch):
