@@ -1,5 +1,6 @@
 """Tests for loading settings from flags and variables, and for the generated help."""
 
+import re
 from dataclasses import dataclass
 from pathlib import Path
 
@@ -31,15 +32,22 @@ def load(*argv: str, **environ: str) -> Config:
         "--data-dir=d",
         "--dataDir=d",
         "--DATA_DIR=d",
-        "–data_dir=d",
-        "—data_dir=d",
-        "-data_dir=d",
-        "−−data-dir=d",
     ],
 )
 def test_flag_spellings_are_equivalent(flag: str) -> None:
     assert load(flag).data_dir == Path("d")
     assert load(*flag.split("=")).data_dir == Path("d")
+
+
+@pytest.mark.parametrize("dash", ["–", "—", "−−", "-–"])
+def test_typographic_dash_is_rejected(dash: str) -> None:
+    for argv in ([f"{dash}data_dir=d"], [f"{dash}data-dir", "d"], ["--color", f"{dash}insecure"]):
+        with pytest.raises(ConfigError, match="with two hyphens, not with a typographic dash"):
+            load(*argv)
+
+
+def test_value_that_starts_with_a_hyphen_must_be_attached() -> None:
+    assert load("--id=-a").node_id == "-a"
 
 
 def test_flag_overrides_variable_which_overrides_default() -> None:
@@ -70,13 +78,13 @@ def test_boolean_flag_needs_no_value() -> None:
 @pytest.mark.parametrize(
     ("argv", "message"),
     [
-        (["--peer=a"], "unrecognized arguments: --peer "),
-        (["--capacty=1"], r"did you mean --capacity\?"),
-        (["--dat_dir=x"], r"did you mean --data_dir\?"),
-        (["word"], r"unrecognized arguments: a value without a flag after --\w+$"),
+        (["--peer=a"], "No such option '--peer'"),
+        (["--capacty=1"], "Did you mean.* '--capacity'"),
+        (["--dat_dir=x"], "Did you mean.* '--data_dir'"),
+        (["word"], "^Got unexpected extra arguments. Check for a missing flag"),
         ([f"--cluster_secret_file={'5e' * 32}"], "<hidden>"),
-        (["--capacity"], "--capacity: expected a value"),
-        (["--capacity", "--insecure"], "--capacity: expected a value"),
+        (["--capacity"], "'--capacity' requires an argument"),
+        (["--capacity", "--insecure"], "'--capacity': the value is missing"),
         (["--capacity=0"], "--capacity: expected a positive integer, got '0'"),
         (["--log_format=xml"], r"--log_format: invalid choice: 'xml' \(choose from 'text', 'json'"),
         (["--addr=https://a:1"], "--addr: .* has the wrong scheme"),
@@ -134,8 +142,8 @@ def test_help_lists_every_flag() -> None:
     with pytest.raises(HelpRequested) as caught:
         settings.load(Config, ["--help"], {}, "CACHE", "A cache.")
     help_text = str(caught.value)
-    assert help_text.startswith("A cache.")
+    assert help_text.strip().startswith("A cache.")
     for flag in ("id", "data_dir", "cluster_secret_file", "capacity", "addr", "insecure"):
-        assert f"  --{flag}\n" in help_text
-    assert "Maximum number of lines. Default: 1024." in help_text
+        assert re.search(rf"\n  --{flag}\b", help_text)
+    assert "Maximum number of lines. Default: 1024." in " ".join(help_text.split())
     assert "Default: data/<id>." in " ".join(help_text.split())

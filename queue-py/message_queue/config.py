@@ -25,7 +25,6 @@ from message_queue.vendor.nodekit.config.settings import (
     existing_file,
     load,
     one_of,
-    path,
     positive_int,
     setting,
     yes_or_no,
@@ -43,13 +42,6 @@ class Config(NodeConfig):
 
     addr: Address = addr_setting()
     advertise_addr: Address | None = advertise_addr_setting()
-    data_dir: Path = setting(
-        path,
-        "Directory in which this node stores its data.",
-        default=None,
-        default_text="data/<id>",
-        aliases=("dataDir",),
-    )
     peers: tuple[Address, ...] = peers_setting(
         "Its order and length are fixed when the cluster is bootstrapped. A stored ring overrides "
         "this list."

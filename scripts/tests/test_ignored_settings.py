@@ -63,14 +63,14 @@ def test_empty_flag_or_variable_is_rejected(node, text):
 
 def test_address_list_needs_an_address_and_cannot_be_repeated(node):
     for flag in {"--peers", "--join", "--peer_http_addrs"}.intersection(node.flags):
-        assert re.match(f"{flag}: expected .*host:port", node.error(flag, ", ;"))
+        assert re.match(r"--\w+: expected .*host:port", node.error(flag, ", ;"))
     assert "--peers: give it only once" in node.error("--peers=a:1", "--peers=b:1")
 
 
 def test_misspelled_flag_or_variable_is_rejected_with_the_closest_name(node):
     for flag in node.flags:
-        suggestion = re.search(r"did you mean (\S+)\?", node.error(f"{flag}{flag[-1]}=1"))[1]
-        assert node.settings.canonical_flag(suggestion) == node.settings.canonical_flag(flag)
+        suggestions = node.error(f"{flag}{flag[-1]}=1").partition("Did you mean")[2]
+        assert f"'{flag.lower()}'" in suggestions
     for variable in node.variables:
         for misspelled in (variable + variable[-1], variable.lower()):
             assert f"{misspelled} (did you mean {variable}?)" in node.error(**{misspelled: "1"})

@@ -145,7 +145,7 @@ def test_kill_during_startup_leaves_no_process(tmp_path: Path) -> None:
 
 async def test_early_exit_is_reported_with_the_log(tmp_path: Path) -> None:
     node = NodeProcess("n", [sys.executable, str(ECHO_NODE), "--nonsense"], log=tmp_path / "n.log")
-    with node, pytest.raises(ProcessFailure, match=r"unrecognized arguments|required"):
+    with node, pytest.raises(ProcessFailure, match=r"No such option|required"):
         await node.wait_url(f"http://127.0.0.1:{free_port()}/readyz")
     assert node.returncode == 2
 

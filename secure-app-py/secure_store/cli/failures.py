@@ -13,9 +13,8 @@ from contextlib import contextmanager, suppress
 
 import click
 
-from secure_store.vendor.nodekit.cli.commands import describe_usage_error
+from secure_store.vendor.nodekit.config.command_line import describe_usage_error, hide_credentials
 from secure_store.vendor.nodekit.config.errors import ConfigError
-from secure_store.vendor.nodekit.config.settings import hide_credentials
 from secure_store.vendor.nodekit.observability.logs import one_line
 from secure_store.vendor.nodekit.system import process
 

@@ -12,8 +12,7 @@ import click
 
 from secure_store.cli.failures import exit_on_failure
 from secure_store.vendor.nodekit.cli.commands import combine_options
-from secure_store.vendor.nodekit.cli.strict_command import StrictCommand
-from secure_store.vendor.nodekit.config.settings import canonical_flag
+from secure_store.vendor.nodekit.config.command_line import StrictCommand, canonical_flag
 from secure_store.vendor.nodekit.system import process
 
 type Decorator = Callable[[Callable[..., Any]], Callable[..., Any]]

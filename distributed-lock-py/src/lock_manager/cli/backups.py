@@ -10,7 +10,7 @@ import msgspec
 
 from lock_manager.cli.program import Connection, connection_options, min_token_option
 from lock_manager.vendor.nodekit.cli import commands, terminal
-from lock_manager.vendor.nodekit.cli.strict_command import StrictCommand
+from lock_manager.vendor.nodekit.config.command_line import StrictCommand
 from lock_manager.vendor.nodekit.formats import encoding, json_codec
 from lock_manager.vendor.nodekit.system import files
 

@@ -5,7 +5,7 @@ import click
 from lock_manager.cli.members import LockMembers
 from lock_manager.cli.program import Connection, check_utf8, connection_options, min_token_option
 from lock_manager.vendor.nodekit.cli import commands, terminal
-from lock_manager.vendor.nodekit.cli.strict_command import StrictCommand
+from lock_manager.vendor.nodekit.config.command_line import StrictCommand
 
 
 @click.command(

@@ -11,7 +11,7 @@ import click
 
 from lock_manager.cli.program import main
 from lock_manager.vendor.nodekit.cli import commands
-from lock_manager.vendor.nodekit.cli.strict_command import StrictCommand
+from lock_manager.vendor.nodekit.config.command_line import StrictCommand
 from lock_manager.vendor.nodekit.config.settings import ConfigError
 from lock_manager.vendor.nodekit.lifecycle.facts import Condition
 

@@ -11,8 +11,8 @@ import click
 from lock_manager.cli.program import Connection, check_utf8, connection_options, fail_with
 from lock_manager.client import Holder, LockError
 from lock_manager.vendor.nodekit.cli import commands, terminal
-from lock_manager.vendor.nodekit.cli.strict_command import StrictCommand
 from lock_manager.vendor.nodekit.client import admin_client
+from lock_manager.vendor.nodekit.config.command_line import StrictCommand
 
 
 def describe_holders(holders: Iterable[Mapping[str, Any]]) -> str:

@@ -22,7 +22,7 @@ from secure_store.cli.remote import ConnectionOptions
 from secure_store.client import SecureClient, Written
 from secure_store.client.binary import decode_binary, encode_binary
 from secure_store.vendor.nodekit.cli import commands, terminal
-from secure_store.vendor.nodekit.cli.strict_command import StrictCommand
+from secure_store.vendor.nodekit.config.command_line import StrictCommand
 from secure_store.vendor.nodekit.config.errors import ConfigError
 from secure_store.vendor.nodekit.formats.json_codec import unquote_json
 

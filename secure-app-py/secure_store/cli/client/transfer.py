@@ -16,7 +16,7 @@ from secure_store.client import Conflict, Forbidden, Refused, SecureClient, Secu
 from secure_store.client.binary import decode_binary
 from secure_store.core.access.policy import PolicyError, check_key, has_irregular_segment
 from secure_store.vendor.nodekit.cli import terminal
-from secure_store.vendor.nodekit.cli.strict_command import StrictCommand
+from secure_store.vendor.nodekit.config.command_line import StrictCommand
 from secure_store.vendor.nodekit.config.errors import ConfigError
 from secure_store.vendor.nodekit.formats.json_codec import unquote_json
 

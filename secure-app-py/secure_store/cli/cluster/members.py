@@ -16,7 +16,7 @@ from secure_store.vendor.nodekit.cli.members.adapter import (
     print_members,
     strip_scheme,
 )
-from secure_store.vendor.nodekit.cli.strict_command import StrictGroup
+from secure_store.vendor.nodekit.config.command_line import StrictGroup
 
 _STATUS_COLUMNS = ("role", "epoch", "in_step")
 

@@ -177,7 +177,7 @@ def test_commands_normalize_flags_and_expand_paths(tmp_path: Path, monkeypatch, 
     assert script.main(["token", "bootstrap", "~/t.json", "--name", "--role"]) == 2
     assert "--name requires a value" in capsys.readouterr().err
     assert script.main(["audit", "verify", "--data_dri=d"]) == 2
-    assert "did you mean --data_dir?" in capsys.readouterr().err
+    assert "'--data_dir'" in capsys.readouterr().err
 
 
 @pytest.mark.parametrize("name", ["", " ops", "ops "])
