@@ -17,15 +17,15 @@ have the protected resource check the fencing token.
 In FastAPI, prefer the asyncio client in `async def` dependencies and generators. The blocking
 client is correct in `def` dependencies and streaming responses, with these limits:
 
-* The endpoint is another caller than its `def` dependency, so it cannot reenter the dependency's
-  lock. Yield the handle from the dependency, or pass the same `owner=` in both.
-* With either client, the body of a streaming response is another caller too, so it cannot reenter
-  the lock of a dependency.
+* The endpoint and the body of a streaming response are other callers than a `def` dependency, so
+  they cannot reenter its lock. Yield the handle from the dependency, or pass the same `owner=`.
+* Each step of a streaming response is another caller too. If a generator reenters its lock in a
+  later step, decorate it with the lock or pass `owner=`.
 * Each waiting request occupies one of FastAPI's 40 threads. If they all wait, the holder has no
   thread on which to continue until a wait times out, as with a `threading.Lock`. Do not use an
   unlimited wait there.
 * If a client disconnects from a streaming response, FastAPI drops the generator without closing it.
-  Its lock is then released by the garbage collector, as `Lock` describes.
+  Its lock then stays held until the garbage collector runs, so take the lock in a dependency.
 """
 
 from collections.abc import Generator, Hashable
@@ -53,7 +53,7 @@ from lock_manager.client.base import BaseClient, SpecSource
 from lock_manager.client.blocking_locks import Lock, LockHandle
 from lock_manager.client.blocking_session import BlockingSession
 from lock_manager.client.identity import derive_client_id
-from lock_manager.client.ownership import Caller, calling_frame
+from lock_manager.client.ownership import Caller
 from lock_manager.client.protocol import RELEASE_TIMEOUT_S
 from lock_manager.vendor.nodekit.client.runtime import forking
 from lock_manager.vendor.nodekit.client.runtime.blocking import Blocking, iterate_inline
@@ -86,8 +86,8 @@ class LockClient(BaseClient[Lock], Blocking[client.LockClient]):
 
     Create one client and share it across the application. A `with` block around it is optional,
     because the client releases its locks at interpreter exit, after all `atexit` handlers. Leaving
-    such a block releases only the locks that the same caller took with `acquire`, so it never
-    disturbs another thread.
+    such a block releases only the locks that the same caller took with `acquire` inside it, so it
+    never disturbs another thread or job.
 
     `inner` returns an asyncio client for the same cluster, which has its own ID.
     """
@@ -161,7 +161,7 @@ class LockClient(BaseClient[Lock], Blocking[client.LockClient]):
 
     def __enter__(self) -> Self:
         forking.check()
-        self._open_blocks.append(None)
+        self._open_blocks.append(Caller(None))
         return self
 
     def __exit__(
@@ -172,13 +172,17 @@ class LockClient(BaseClient[Lock], Blocking[client.LockClient]):
     ) -> None:
         """Release what this caller has acquired without a `with` block. Other holds continue."""
         forking.check()
-        if self._open_blocks:  # A forked child also exits the blocks that its parent entered.
-            self._open_blocks.pop()
+        caller, entries = Caller(None), list(self._open_blocks)
+        own_entries = [entry for entry in entries if entry.worker is caller.worker]
+        # A forked child also exits the blocks that its parent entered.
+        if entries:
+            self._open_blocks.remove(entry := (own_entries or entries)[-1])
         if not self._open_blocks:
-            caller = Caller(calling_frame(), None, None, is_async=False)
+            start = entry.number if entries else -1
             for session in list(self._sessions.values()):
                 holds = session.holds.owned_by(caller)
-                claims = {hold.claim for hold in holds if not hold.claim.is_block}
+                claims = {hold.claim for hold in holds if hold.owner.number > start}
+                claims -= {hold.claim for hold in holds if hold.is_block or hold.claim.is_block}
                 session.close(RELEASE_TIMEOUT_S, claims.__contains__)
 
     def _create_lock(self, source: SpecSource, owner: Hashable) -> Lock:
@@ -195,7 +199,7 @@ class LockClient(BaseClient[Lock], Blocking[client.LockClient]):
 
     def _reset(self) -> None:
         Blocking.__init__(self, self._create_async_client)
-        self._open_blocks: list[None] = []
+        self._open_blocks: list[Caller] = []  # The caller of each `__enter__`.
         # A dict with at most one session, because `setdefault` is atomic without a lock.
         self._sessions: dict[None, BlockingSession] = {}
 

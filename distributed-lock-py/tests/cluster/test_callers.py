@@ -1,14 +1,11 @@
-"""Tests that locks belong to callers, whichever threads or tasks run their code."""
+"""Tests that a hold belongs to its task, thread or greenlet, in its context."""
 
 import asyncio
-import code
 import contextlib
 import contextvars
-import gc
 import queue
-import sys
 import threading
-from concurrent.futures import Future, ThreadPoolExecutor
+from concurrent.futures import ThreadPoolExecutor
 from functools import partial
 
 import greenlet
@@ -25,45 +22,16 @@ pytestmark = [pytest.mark.cluster, pytest.mark.full]
 both_modes = pytest.mark.parametrize("reentrant", [False, True])
 
 
-class QueuePool:
-    """A pool with one thread, as an application might write it."""
-
-    def __init__(self):
-        self._jobs, self._busy = queue.Queue(), threading.Lock()
-        self._thread = threading.Thread(target=self._work)
-        self._thread.start()
-
-    def _work(self):
-        for job, future in iter(self._jobs.get, None):
-            self._busy.acquire()
-            try:
-                future.set_result(job())
-            except Exception as error:  # noqa: BLE001 - passed to the submitter
-                future.set_exception(error)
-            self._busy.release()
-
-    def submit(self, function, *args):
-        future = Future()
-        self._jobs.put((partial(function, *args), future))
-        return future
-
-    def shutdown(self):
-        self._jobs.put(None)
-        self._thread.join()
-
-
-@pytest.fixture(params=["executor", "copied context", "own pool", "greenlets"])
+@pytest.fixture(params=["copied context", "greenlets", "greenlets in one context"])
 def run_job(request):
-    """Return a function that runs unrelated jobs, all on the same thread."""
-    if request.param == "greenlets":
-        yield lambda job: greenlet.greenlet(job).switch()
-        return
-    pool = QueuePool() if request.param == "own pool" else ThreadPoolExecutor(1)
-    if request.param == "copied context":
-        yield lambda job: pool.submit(contextvars.copy_context().run, job).result()
-    else:
-        yield lambda job: pool.submit(job).result()
-    pool.shutdown()
+    """Return a function that runs jobs as separate callers, all on the same thread."""
+    shared = contextvars.Context()
+    with ThreadPoolExecutor(1) as pool:
+        yield {
+            "copied context": lambda job: pool.submit(contextvars.copy_context().run, job).result(),
+            "greenlets": lambda job: greenlet.greenlet(job).switch(),
+            "greenlets in one context": lambda job: greenlet.greenlet(shared.run).switch(job),
+        }[request.param]
 
 
 def hold(lock):
@@ -130,16 +98,15 @@ def test_jobs_on_one_thread_take_turns(client, name, run_job, form, reentrant):
     assert not client.holders(name)
 
 
-@pytest.mark.parametrize("form", FORMS[2:])
+@pytest.mark.parametrize("form", FORMS[:-1])
 def test_function_reenters_what_it_has_entered(client, name, form):
     lock = client.lock(name, reentrant=True, wait=0)
     enter, leave = form(lock)
     enter()
     with lock as held:
         assert [holder.fencing_token for holder in client.holders(name)] == [held.fencing_token]
-    if form is not as_acquire:
-        with pytest.raises(blocking.NestedLock):
-            client.lock(name).acquire()
+    with pytest.raises(blocking.NestedLock):
+        client.lock(name).acquire()
     leave()
     assert not client.holders(name)
 
@@ -153,27 +120,6 @@ def relay(steps):
         yield step
 
 
-@both_modes
-@pytest.mark.parametrize("wrap", [iter, delegate, relay])
-@pytest.mark.parametrize("start", ["next", "loop"])
-def test_starting_a_generator_does_not_share_its_hold(client, name, reentrant, wrap, start):
-    lock = client.lock(name, reentrant=reentrant, wait=0.02)
-    rows = wrap(hold(lock))
-    if start == "next":
-        next(rows)
-    else:
-        for _ in rows:
-            if lock.held:
-                break
-    # Another thread could now be running the generator.
-    with pytest.raises(blocking.LockTimeout) as raised, lock:
-        pass
-    assert not isinstance(raised.value, blocking.NestedLock)
-    with pytest.raises(blocking.LockTimeout):
-        next(hold(lock))
-    rows.close()
-
-
 @pytest.mark.parametrize("wrap", [iter, delegate, relay])
 def test_loop_body_shares_the_hold_of_its_generator(client, name, wrap):
     lock, tokens = client.lock(name, reentrant=True, wait=0), []
@@ -185,46 +131,15 @@ def test_loop_body_shares_the_hold_of_its_generator(client, name, wrap):
     assert tokens == [tokens[0]] * 2
 
 
-@pytest.mark.filterwarnings("error::pytest.PytestUnraisableExceptionWarning")
-def test_generator_in_a_dropped_cycle_releases_its_lock(client, name, run_job):
-    def abandon_stream():
-        cycle = [hold(client.lock(name, ttl=3))]
-        cycle.append(cycle)
-        next(cycle[0])
-
-    thresholds = gc.get_threshold()
-    gc.set_threshold(0)  # As in an idle process, no collection starts by itself.
-    try:
-        run_job(abandon_stream)
-        assert client.lock(name).acquire(timeout=100)
-    finally:
-        gc.set_threshold(*thresholds)
-
-
-def test_only_one_suspended_generator_shares_a_block(client, name):
-    lock = client.lock(name, reentrant=True, wait=0.02)
-    with lock:
-        first = hold(lock)
-        next(first)
-        for request in (partial(next, hold(lock)), lock.acquire):
-            with pytest.raises(blocking.NestedLock):
-                request()
-    assert not lock.acquire()
-    first.close()
-    assert not client.holders(name)
-
-
-@both_modes
-def test_hold_that_was_popped_from_its_stack_is_not_shared(client, name, reentrant):
+def test_hold_that_was_popped_from_its_stack_is_not_shared(client, name):
     def dispatch():
         with contextlib.ExitStack() as stack:
-            stack.enter_context(client.lock(name, reentrant=reentrant, wait=0.02))
+            stack.enter_context(client.lock(name))
             return stack.pop_all()
 
     job = dispatch()
-    with pytest.raises(blocking.LockTimeout) as raised:
+    with pytest.raises(blocking.NestedLock, match="owner="):
         dispatch()
-    assert not isinstance(raised.value, blocking.NestedLock)
     job.close()
     assert not client.holders(name)
 
@@ -260,7 +175,7 @@ def test_context_managers_nest(client, name):
 
 
 def test_loop_reenters_its_own_holds(client, name):
-    lock = client.lock(name, reentrant=True, wait=0)
+    lock = client.lock(name, reentrant=True, wait=0, owner="loop")
 
     def begin():
         return lock.acquire()
@@ -283,11 +198,14 @@ def test_reentered_hold_outlives_the_outer_block(client, name):
             lock.acquire()
 
     begin()
-    assert lock.acquire()
+    assert client.holders(name)
+    with pytest.raises(blocking.AmbiguousHold):
+        lock.acquire()
+    lock.release()
+    assert not client.holders(name)
 
 
-@pytest.mark.parametrize("is_decorated", [False, True])
-def test_generator_keeps_its_hold_on_another_thread(client, name, is_decorated):
+def test_decorated_generator_keeps_its_hold_on_another_thread(client, name):
     lock, tokens = client.lock(name, reentrant=True, wait=0), []
 
     def reenter():
@@ -296,49 +214,21 @@ def test_generator_keeps_its_hold_on_another_thread(client, name, is_decorated):
         with pytest.raises(blocking.NestedLock):
             client.lock(name).acquire()
 
+    @lock
     def rows():
-        with contextlib.nullcontext() if is_decorated else lock:
-            try:
-                while True:
-                    yield reenter()
-            finally:
-                reenter()
+        try:
+            while True:
+                yield reenter()
+        finally:
+            reenter()
 
-    steps = lock(rows)() if is_decorated else rows()
+    steps = rows()
     next(steps)
     with ThreadPoolExecutor(1) as pool:
         pool.submit(next, steps).result()
         pool.submit(steps.close).result()
     assert tokens == [tokens[0]] * 3
     assert not client.holders(name)
-
-
-@pytest.mark.skipif(sys.gettrace() is not None, reason="a tracer occupies the frames' slots")
-def test_later_call_of_the_same_function_is_another_caller(client, name, run_job):
-    lock = client.lock(name, reentrant=True, wait=0)
-
-    def handle(is_first):
-        if is_first:
-            return lock.acquire()
-        return lock.acquire(blocking=False)
-
-    assert [run_job(partial(handle, not number)) for number in range(9)] == [True] + [False] * 8
-
-
-def test_hold_survives_a_debugger(client, name):
-    lock = client.lock(name, reentrant=True, wait=0)
-    lock.acquire()
-    frame = sys._getframe()
-    tracer, frame.f_trace = sys.gettrace() and frame.f_trace, None  # As pdb does on `continue`.
-    assert lock.acquire()
-    frame.f_trace = tracer
-
-
-def test_inputs_of_an_interactive_shell_are_one_caller(client, name):
-    shell = code.InteractiveConsole({"lock": client.lock(name, reentrant=True, wait=0)})
-    for line in ("first = lock.acquire()", "second = lock.acquire()"):
-        shell.push(line)
-    assert shell.locals["first"] is shell.locals["second"] is True
 
 
 @pytest.mark.parametrize(("reentrant", "depth"), [(False, 1), (True, 1), (True, 3)])
@@ -382,13 +272,11 @@ def test_exit_stacks_end_their_own_holds(client, name, run_job):
     assert [held.remaining > 0 for held in handles] == [True, False, True]
 
 
-def test_leaving_the_client_keeps_the_lock_of_an_earlier_job(client, name, run_job):
-    def use_briefly():
-        with client:
-            pass
-
-    run_job(client.lock(name).acquire)
-    run_job(use_briefly)
+def test_leaving_the_client_keeps_the_lock_of_an_earlier_job(client, name):
+    client.lock(name).acquire()
+    with client:
+        client.lock(f"{name}:inside").acquire()
+    assert not client.holders(f"{name}:inside")
     assert client.holders(name)
 
 
@@ -465,47 +353,29 @@ async def hold_async(lock):
         yield held
 
 
-@both_modes
-async def test_generators_that_one_task_steps_take_turns(async_client, name, reentrant):
-    lock = async_client.lock(name, reentrant=reentrant, wait=0.02)
-    streams, outcomes = [hold_async(lock), hold_async(lock)], []
-    for stream in streams:
-        try:
-            outcomes.append(type(await anext(stream)))
-        except lock_manager.LockError as error:
-            outcomes.append(type(error))
-    await streams[0].aclose()
-    assert outcomes == [lock_manager.LockHandle, lock_manager.LockTimeout]
+async def test_generators_that_one_task_steps_are_one_owner(async_client, name):
+    lock = async_client.lock(name)
+    async with contextlib.aclosing(hold_async(lock)) as rows:
+        await anext(rows)
+        with pytest.raises(lock_manager.NestedLock, match="owner="):
+            await anext(hold_async(lock))
 
 
-async def test_async_generator_keeps_its_hold_in_another_task(async_client, name):
+async def test_decorated_async_generator_keeps_its_hold_in_another_task(async_client, name):
     lock = async_client.lock(name, reentrant=True, wait=0)
 
+    @lock
     async def rows():
-        async with lock as outer:
-            yield outer.fencing_token
-            with pytest.raises(lock_manager.NestedLock):
-                await async_client.lock(name).acquire()
-            async with lock as inner:
-                yield inner.fencing_token
+        yield lock.held.fencing_token
+        with pytest.raises(lock_manager.NestedLock):
+            await async_client.lock(name).acquire()
+        async with lock as inner:
+            yield inner.fencing_token
 
     steps = rows()
     first, second, _ = [await asyncio.ensure_future(anext(steps, None)) for _ in range(3)]
     assert first == second
     assert not await async_client.holders(name)
-
-
-async def test_only_a_loop_body_shares_the_hold_of_an_async_generator(async_client, name):
-    lock = async_client.lock(name, reentrant=True, wait=0)
-    async with contextlib.aclosing(hold_async(lock)) as rows:
-        await anext(rows)
-        assert not await lock.acquire()
-    async with contextlib.aclosing(hold_async(lock)) as rows:
-        async for outer in rows:
-            async with lock as inner:
-                if inner.fencing_token == outer.fencing_token:
-                    break
-        assert not await lock.acquire()
 
 
 async def test_async_context_managers_nest(async_client, name):
@@ -517,7 +387,7 @@ async def test_async_context_managers_nest(async_client, name):
     async with contextlib.AsyncExitStack() as stack:
         for _ in range(3):
             await stack.enter_async_context(lock)
-    assert [await lock.acquire() for _ in range(3)] == [True] * 3
+    assert not await async_client.holders(name)
 
 
 async def test_async_generators_end_their_own_holds(async_client, name):
@@ -565,6 +435,17 @@ def test_decorated_calls_see_their_own_handles(client, name):
     names += [*generator(2), asyncio.run(coroutine(3))]
     assert names == [(f"{name}:{key}",) for key in range(4)]
     assert lock.held is None
+
+
+def test_interleaved_decorated_generators_see_their_own_handles(client, name):
+    lock = client.lock(lambda key: f"{name}:{key}")
+
+    @lock
+    def rows(depth):
+        for _ in rows(depth - 1) if depth else range(2):
+            yield lock.held.names
+
+    assert list(rows(1)) == [(f"{name}:1",)] * 2
 
 
 async def test_decorated_async_calls_see_their_own_handles(async_client, name):

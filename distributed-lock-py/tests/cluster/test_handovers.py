@@ -1,15 +1,11 @@
 """Tests of `held` and `release` in code other than the function that has acquired the lock."""
 
 import asyncio
-import atexit
 import cmd
 import contextlib
-import inspect
 import io
-import pickle
 import sys
 import threading
-import weakref
 from concurrent.futures import ThreadPoolExecutor
 
 import pytest
@@ -17,7 +13,6 @@ from fastapi import BackgroundTasks, FastAPI
 
 import lock_manager
 from lock_manager import blocking
-from lock_manager.client.ownership import bytecode
 from lock_support.shared_cluster import force_release, in_thread
 
 pytestmark = [pytest.mark.cluster, pytest.mark.full]
@@ -79,22 +74,6 @@ async def test_child_task_sees_and_releases_the_permit_of_its_context(async_clie
         for _ in range(9):
             await permits.acquire()
             tasks.create_task(work(permits.held))
-    assert not await async_client.holders(name)
-
-
-async def test_task_whose_permit_another_caller_released_releases_the_other(async_client, name):
-    permits = async_client.lock(name, **PERMITS)
-
-    async def acquire():
-        await permits.acquire()
-
-    async def release():
-        await permits.release()
-
-    await permits.acquire()
-    await asyncio.create_task(acquire())
-    await asyncio.create_task(release())
-    await permits.release()
     assert not await async_client.holders(name)
 
 
@@ -265,7 +244,7 @@ def test_one_handler_unlocks_after_an_earlier_call_has_failed(client, name):
 # Callers without a hold
 
 
-@pytest.mark.parametrize("holder", ["same thread", "other thread", "other client first"])
+@pytest.mark.parametrize("holder", ["other thread", "other client first"])
 @pytest.mark.parametrize("form", ["acquire", "helper", "block"])
 def test_failed_job_does_not_reach_another_hold(client, name, holder, form):
     lock, other = client.lock(name, wait=0), client.lock(name)
@@ -285,14 +264,12 @@ def test_failed_job_does_not_reach_another_hold(client, name, holder, form):
         assert lock.held is None
         with pytest.raises(RuntimeError, match="not held"):
             lock.release()
-        with pytest.raises(RuntimeError, match="not held"):
-            in_thread(lock.release)
 
     with ThreadPoolExecutor(1) as pool:
         if holder == "other client first":
             held = other.acquire_handle()
         else:
-            assert pool.submit(take).result() if holder == "same thread" else take()
+            assert take()
         pool.submit(job).result()
     assert client.holders(name)
 
@@ -317,34 +294,7 @@ async def test_failed_child_task_does_not_reach_its_parents_hold(async_client, n
     await lock.release()
 
 
-def test_variables_of_a_failed_job_are_freed(client, name):
-    lock, is_freed = client.lock(name, ttl=3), threading.Event()
-
-    def job():
-        variable = threading.Event()
-        weakref.finalize(variable, is_freed.set)
-        return lock.acquire(blocking=False)
-
-    with lock:
-        assert not in_thread(job)
-        assert is_freed.wait(60)
-
-
-# Methods, costs and interpreters
-
-
-def test_methods_are_ordinary_bound_methods(client, name):
-    lock = client.lock(name)
-    assert lock.release == lock.release != client.lock(name).release
-    assert len({lock.release, lock.release, lock.acquire}) == 2
-    assert lock.release.__self__ is lock
-    assert (lock.release.__name__, lock.release.__doc__) == ("release", type(lock).release.__doc__)
-    assert list(inspect.signature(lock.acquire).parameters) == ["blocking", "timeout"]
-    assert inspect.iscoroutinefunction(client.inner().lock(name).acquire)
-    atexit.unregister(atexit.register(lock.release))
-    with lock:
-        acquire = pickle.loads(pickle.dumps(lock.acquire))  # noqa: S301 - trusted data
-        assert acquire(blocking=False) is False
+# Costs
 
 
 def test_acquire_costs_no_more_with_many_locks(client, name):
@@ -360,24 +310,5 @@ def test_acquire_costs_no_more_with_many_locks(client, name):
 
     counts = [count_calls(number) for number in range(100)]
     assert max(counts[20:]) <= 2 * counts[0]
-    assert client.lock(f"{name}7", reentrant=True).acquire(blocking=False)
-
-
-def test_later_interpreter_warns_once_if_bytecode_decides(client, name, monkeypatch, caplog):
-    lock = client.lock(name, reentrant=True, wait=0)
-    monkeypatch.setattr(bytecode, "NEWEST_PYTHON", (3, 10))
-    bytecode._warn_once.cache_clear()
-
-    def rows():
-        with lock:
-            yield
-
-    with lock, lock:
-        assert not caplog.records
-    for _ in rows():
-        with lock:
-            pass
-    for _ in rows():
-        with lock:
-            pass
-    assert ["owner=" in record.message for record in caplog.records] == [True]
+    with pytest.raises(blocking.NestedLock):
+        client.lock(f"{name}7").acquire()

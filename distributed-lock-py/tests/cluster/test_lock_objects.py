@@ -53,13 +53,12 @@ def test_interface_of_threading_lock(ann, bob):
     assert lock.acquire(False) is False
     first_token = lock.held.fencing_token
     with ThreadPoolExecutor(2) as pool:
-        waiting = pool.submit(other.acquire)
+        waiting = pool.submit(other.acquire_handle)
         pool.submit(lock.release).result()  # Any thread may release the lock.
-        assert waiting.result() is True
-    assert other.held.fencing_token > first_token
-    other.release()
-    with pytest.raises(RuntimeError, match="not held"):
-        other.release()
+        assert waiting.result().fencing_token > first_token
+    with pytest.raises(RuntimeError, match=r"not held.*owner="):
+        other.release()  # This thread's own acquire has failed.
+    waiting.result().release()
     for _ in range(2):
         with lock as held:
             assert 0 < held.remaining <= 10
@@ -307,14 +306,12 @@ async def test_interface_of_asyncio_lock(cyd, bob):
     lock = cyd.lock("async")
     assert await lock.acquire() is True
     assert lock.locked() is True
-    assert await lock.acquire(timeout=0.01) is False
-    waiting = asyncio.create_task(lock.acquire())
+    assert await asyncio.create_task(lock.acquire(timeout=0.01)) is False
+    waiting = asyncio.create_task(lock.acquire_handle())
     lock.release()  # As with asyncio.Lock, the result does not have to be awaited.
-    assert await waiting
-    assert [holder.fencing_token for holder in await cyd.holders("async")] == [
-        lock.held.fencing_token
-    ]
-    await lock.release()
+    held = await waiting
+    assert [holder.fencing_token for holder in await cyd.holders("async")] == [held.fencing_token]
+    await held.release()
     assert not lock.locked()
     assert not bob.lock("async").locked()
 

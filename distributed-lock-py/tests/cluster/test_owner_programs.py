@@ -33,7 +33,10 @@ def test_job_requests_a_lock_that_its_thread_has_left_held(client, name, reentra
     lock = client.lock(name, reentrant=reentrant)
     with ThreadPoolExecutor(1) as pool:
         held = pool.submit(lambda: lock.acquire_handle()).result()
-        assert pool.submit(lambda: lock.acquire_handle(timeout=0.02)).result() is None
+        with pytest.raises(
+            blocking.AmbiguousHold if reentrant else blocking.NestedLock, match="owner="
+        ):
+            pool.submit(lambda: lock.acquire_handle()).result()
     held.release()
     assert not client.holders(name)
 
@@ -52,7 +55,8 @@ def test_jobs_with_their_own_owners_take_turns(client, name, reentrant):
 
 def test_dispatcher_requests_a_lock_that_it_has_handed_to_a_worker(client, name):
     held = client.lock(name).acquire_handle()
-    assert client.lock(name).acquire_handle(timeout=0.02) is None
+    with pytest.raises(blocking.NestedLock, match="owner="):
+        client.lock(name).acquire_handle()
     assert not client.lock(name).acquire(blocking=False)
     in_thread(held.release)
     assert not client.holders(name)
@@ -77,7 +81,11 @@ def test_view_reenters_the_lock_of_before_request(client, name, has_owner):
             return str(held.fencing_token == flask.g.held.fencing_token)
 
     app.teardown_request(lambda _: flask.g.held.release())
-    assert app.test_client().get("/").text == "True"
+    if has_owner:
+        assert app.test_client().get("/").text == "True"
+    else:
+        with pytest.raises(blocking.AmbiguousHold, match="owner="):
+            app.test_client().get("/")
     assert not client.holders(name)
 
 
@@ -95,8 +103,12 @@ def test_thread_requests_the_lock_of_its_suspended_generator(client, name, reent
     lock = client.lock(name, reentrant=reentrant, wait=0.02)
     rows = hold(lock)
     outer = next(rows)
-    with pytest.raises(blocking.LockTimeout), lock:
-        pass
+    if reentrant:
+        with lock as inner:
+            assert inner.fencing_token == outer.fencing_token
+    else:
+        with pytest.raises(blocking.NestedLock, match="owner="):
+            lock.acquire()
     assert outer.remaining
     rows.close()
     assert not client.holders(name)
@@ -109,8 +121,9 @@ def test_suspended_generator_with_its_own_owner_excludes_its_thread(client, name
         assert not client.lock(name, reentrant=reentrant).acquire(timeout=0.02)
 
 
-def test_generator_reenters_its_lock_on_another_thread(client, name):
-    lock = client.lock(name, reentrant=True, wait=0.02)
+@pytest.mark.parametrize("owner", [None, "export"])
+def test_generator_reenters_its_lock_on_another_thread(client, name, owner):
+    lock = client.lock(name, reentrant=True, wait=0.02, owner=owner)
 
     def rows():
         with lock as outer:
@@ -120,7 +133,11 @@ def test_generator_reenters_its_lock_on_another_thread(client, name):
 
     with contextlib.closing(rows()) as steps:
         token = next(steps)
-        assert in_thread(lambda: next(steps)) == token
+        if owner:
+            assert in_thread(lambda: next(steps)) == token
+        else:
+            with pytest.raises(blocking.LockTimeout, match="owner="):
+                in_thread(lambda: next(steps))
     assert not client.holders(name)
 
 
@@ -133,6 +150,14 @@ async def test_loop_over_a_generator_that_loses_its_lock(lock_cluster, async_cli
 
     with pytest.raises(lock_manager.LeaseLost):
         await consume()
+
+
+async def test_lost_lock_of_a_generator_whose_task_has_ended(lock_cluster, async_client, name):
+    async with contextlib.aclosing(hold_async(async_client.lock(name, ttl=3))) as rows:
+        held = await asyncio.ensure_future(anext(rows))
+        force_release(lock_cluster, name)
+        assert await held.wait_lost(60)
+        assert await async_client.lock(name).acquire(timeout=60)
 
 
 @pytest.mark.filterwarnings("error::pytest.PytestUnraisableExceptionWarning")

@@ -138,46 +138,32 @@ class BaseClient[L](ABC):
         Raises:
             InvalidArgument: An argument is invalid.
 
+        Ownership:
+            1. A hold's owner is `owner`, or else the calling task, thread or greenlet, in its
+               `contextvars` context.
+            2. A block, a decorated call and a handle each release exactly their own hold.
+            3. `release` and `held` use the owner's latest hold. `Lock.held` has the details.
+            4. A request that conflicts with a hold of its own owner raises `NestedLock`. Permits
+               and shared holds do not conflict with each other.
+            5. `reentrant=True` shares the owner's open block instead. It shares a hold from
+               `acquire` only with `owner`, and otherwise raises `AmbiguousHold`.
+
+            The jobs of a `ThreadPoolExecutor` thread are therefore one owner, and so are a thread
+            and its suspended generators. Give a job or a generator its own `owner` if its hold
+            outlives a call, or moves to another thread or task. The hold of a decorated generator
+            belongs to the caller that has last resumed it.
+
         Reentry:
             A reentrant request shares only a hold that is already granted. Two concurrent requests
             of one owner take turns, so acquire the outer hold before you start the tasks that
             reenter it. The inner request cannot add `min_hold`, `value` or `permits`.
 
-            Reentry does not convert a lock. An exclusive request after a shared one waits for that
-            hold, and a shared request inside an exclusive hold stays exclusive.
+            Reentry does not convert a lock. An exclusive request inside a shared hold raises
+            `NestedLock`, and a shared request inside an exclusive hold stays exclusive.
 
             With `owner`, reentry also works across callers. For example, a pytest fixture that
             yields inside `with client.lock("db", owner=request.node)` lets its test enter
             `client.lock("db", owner=request.node, reentrant=True)`.
-
-        Default owners:
-            A hold belongs to the thread or task that acquired it, in its `contextvars` context. The
-            jobs of a pool and suspended generators are separate owners, even on one thread.
-
-            Without `owner`, the client infers from the call stack which code belongs to one job. To
-            recognize a loop, it also reads the bytecode. That is tested up to Python 3.15. On a
-            later version, the client logs one warning when it reads bytecode. Prefer `owner` to
-            relying on these rules. The following code shares a hold:
-
-            * A block on a `contextmanager` helper or an `ExitStack`.
-            * Flask's `before_request` hooks, or Django's synchronous middleware, and their view.
-            * A generator that holds the lock, on whichever thread resumes it.
-            * The body of a `for` loop that starts such a generator, or its caller once it has
-              finished.
-
-            The following code does not:
-
-            * Code that only calls `next` on such a generator.
-            * The next job of a pool. A loop counts as a pool unless it calls the function by name,
-              or lists it as in `for step in (begin, work)`.
-            * Code that receives an exit stack from `pop_all()`, except in an `__enter__` method.
-            * Another greenlet or task.
-
-            If a reentrant request cannot share a hold of its own thread or task, the client
-            immediately logs a warning that recommends `owner=`. The request then waits like any
-            other. While a suspended generator shares a block's hold, further requests in that block
-            raise `NestedLock`. If a function returns while its hold continues, its variables may
-            stay alive until the next renewal.
         """
         options = specs.build_options(
             wait=wait,

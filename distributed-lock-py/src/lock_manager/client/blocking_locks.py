@@ -5,7 +5,7 @@ import inspect
 import math
 from collections.abc import AsyncGenerator, Callable, Generator, Hashable
 from contextlib import AbstractAsyncContextManager, AbstractContextManager
-from types import FrameType, TracebackType
+from types import TracebackType
 from typing import Any, Never, cast
 
 from lock_manager.client import handles, locks
@@ -18,12 +18,11 @@ from lock_manager.client.ownership import (
     Caller,
     Hold,
     LockHolds,
-    LookupTarget,
-    Owner,
+    PairedEnter,
     PairedExit,
     Statement,
-    calling_frame,
-    records_lookup,
+    find_call,
+    running_call,
 )
 from lock_manager.client.specs import LockSpec, acquire_wait_ms
 from lock_manager.vendor.nodekit.client.arguments import Duration, to_seconds
@@ -140,7 +139,25 @@ class _ThreadHold(Hold[ThreadClaim, LockHandle]):
         self.guard = None
 
 
-class Lock(LookupTarget):
+class _GeneratorSteps(Generator[Any, Any, Any]):
+    """A decorated generator, each step of which runs with the hold of its call."""
+
+    def __init__(
+        self, lock: Lock, hold: _ThreadHold | None, generator: Generator[Any, Any, Any]
+    ) -> None:
+        self._running = functools.partial(running_call, lock, hold)
+        self._generator = generator
+
+    def send(self, value: Any) -> Any:
+        with self._running():
+            return self._generator.send(value)
+
+    def throw(self, *error: Any) -> Any:
+        with self._running():
+            return self._generator.throw(*error)
+
+
+class Lock:
     """A distributed lock with the interface of `threading.Lock`. `LockClient.lock` creates it.
 
     Use it in a `with` statement, as a decorator, or through `acquire` and `release`. It may be used
@@ -150,10 +167,8 @@ class Lock(LookupTarget):
     unless it is raising another exception. Entering the block raises `LockHeld`, `LockTimeout`,
     `DeadlockDetected`, `Refused` or `Unavailable` if the lock cannot be acquired.
 
-    If a suspended generator is dropped while it holds the lock, the garbage collector releases the
-    lock. While a suspended generator holds a lock, the client therefore runs the collector after
-    renewing the lease, using at most 2% of the time. It does not do so after `gc.disable()`, or for
-    a lock with `owner=`.
+    A suspended generator that is dropped inside a block keeps the lock until the garbage collector
+    closes it. That can take indefinitely long if it is part of a reference cycle.
     """
 
     def __init__(
@@ -167,10 +182,7 @@ class Lock(LookupTarget):
         self._create_async_lock = create_async_lock
         self._source = source
         self._owner = owner
-        self._lookup = None
         self._holds: LockHolds[_ThreadHold] = LockHolds()
-        # The holds of calls to decorated functions, and of calls to decorated coroutine functions.
-        self._call_holds: LockHolds[_ThreadHold] = LockHolds()
         self._async_lock: locks.Lock | None = None
 
     @property
@@ -183,15 +195,9 @@ class Lock(LookupTarget):
         Raises:
             AmbiguousHold: The caller has no hold of its own, and other callers have several.
         """
-        caller = self._caller(calling_frame())
-        hold = self._call_holds.select_own(caller, is_reading=True)
-        if (
-            hold is None
-            and self._async_lock
-            and (handle := self._async_lock._call_handle(caller.frame))
-        ):
-            return LockHandle(handle)
-        hold = hold or self._select(caller, is_reading=True)
+        if (hold := find_call(self._async_lock)) is not None:
+            return LockHandle(hold.handle)
+        hold = find_call(self) or self._select(is_reading=True)
         return None if hold is None else hold.handle
 
     def locked(self) -> bool:
@@ -209,7 +215,6 @@ class Lock(LookupTarget):
             run_inline(protocol.is_locked(name)) for name in require_spec(self._source).names
         )
 
-    @records_lookup
     def acquire(self, blocking: bool = True, timeout: Duration | None = -1) -> bool:
         """Acquire the lock, and keep it until `release` is called.
 
@@ -225,13 +230,13 @@ class Lock(LookupTarget):
             Whether the lock was acquired.
 
         Raises:
-            DeadlockDetected: Waiting would have caused a deadlock.
+            DeadlockDetected: Waiting would have caused a deadlock. This includes `NestedLock`.
+            AmbiguousHold: A reentrant lock without `owner` is already held through `acquire`.
             Refused: The server rejected the request.
             Unavailable: No node responded within the wait plus the client's `timeout`.
         """
-        return self._try_acquire(self._caller(calling_frame()), blocking, timeout) is not None
+        return self._try_acquire(blocking, timeout) is not None
 
-    @records_lookup
     def acquire_handle(
         self, blocking: bool = True, timeout: Duration | None = -1
     ) -> LockHandle | None:
@@ -245,17 +250,17 @@ class Lock(LookupTarget):
             A handle whose `release` ends exactly this hold, or None if the lock was not acquired.
 
         Raises:
-            DeadlockDetected: Waiting would have caused a deadlock.
+            DeadlockDetected: Waiting would have caused a deadlock. This includes `NestedLock`.
+            AmbiguousHold: A reentrant lock without `owner` is already held through `acquire`.
             Refused: The server rejected the request.
             Unavailable: No node responded within the wait plus the client's `timeout`.
         """
-        hold = self._try_acquire(self._caller(calling_frame()), blocking, timeout)
+        hold = self._try_acquire(blocking, timeout)
         if hold is None:
             return None
         hold.has_shared_handle = True
         return hold.handle
 
-    @records_lookup
     def release(self) -> None:
         """Release the lock. `lock_manager.Lock.release` describes which hold this refers to.
 
@@ -265,56 +270,51 @@ class Lock(LookupTarget):
             AmbiguousHold: The caller has no hold, and an exclusive lock has a lost and a newer one.
             RuntimeError: The lock is not held.
         """
-        caller = self._caller(calling_frame())
-        while (hold := self._select(caller, is_reading=False)) is not None:
-            if hold.lock_holds.take(hold):
+        while (hold := self._select(is_reading=False)) is not None:
+            if hold.lock_holds.discard(hold):
                 hold.release(report_failure=True)
                 return
         raise not_held()
 
-    def __enter__(self) -> LockHandle:
+    def _enter(self) -> LockHandle:
         spec = require_spec(self._source)
-        return self._acquire(
-            spec, spec.options.wait_ms, self._caller(calling_frame()), is_block=True
-        ).handle
+        return self._acquire(spec, spec.options.wait_ms, Statement.take(self), is_block=True).handle
 
     def _exit(
         self,
         exc_type: type[BaseException] | None,
         error: BaseException | None,
         traceback: TracebackType | None,
-        statement: Statement | None = None,
+        statement: Statement,
     ) -> None:
-        if statement is not None and statement.was_dropped:
+        if statement.was_dropped:
             return  # The garbage collector has abandoned the hold, and now closes its generator.
-        hold = self._holds.paired_with(statement) or self._holds.select_block(
-            self._caller(calling_frame()), statement
-        )
+        hold = self._holds.select_block(Caller(self._owner), statement)
         if hold.is_active:
             hold.handle.inner()._mark_if_interrupted(error)
         if not hold.was_released_by_handle:
             hold.release(report_failure=exc_type is None)
 
+    __enter__ = PairedEnter(_enter)
     __exit__ = PairedExit(_exit)
 
     # `threading.Condition` uses the next three methods. Its defaults assume a lock without reentry.
 
     def _is_owned(self) -> bool:
-        return bool(self._holds_for_condition(calling_frame()))
+        return bool(self._holds_for_condition())
 
     def _release_save(self) -> list[_ThreadHold]:
-        holds = self._holds_for_condition(calling_frame())
+        holds = self._holds_for_condition()
         for hold in reversed(holds):
             hold.release(report_failure=hold is holds[0])
         return holds
 
     def _acquire_restore(self, holds: list[_ThreadHold]) -> None:
-        spec, caller = require_spec(self._source), self._caller(calling_frame())
         for hold in holds:
-            self._acquire(spec, None, caller, is_block=hold.is_block, owner=hold.owner)
+            self._acquire(require_spec(self._source), None, is_block=hold.is_block)
 
-    def _holds_for_condition(self, frame: FrameType | None) -> list[_ThreadHold]:
-        own_holds = self._holds.owned_by(self._caller(frame))
+    def _holds_for_condition(self) -> list[_ThreadHold]:
+        own_holds = self._holds.owned_by(Caller(self._owner))
         if own_holds or require_spec(self._source).options.reentrant:
             return own_holds
         # Like a `threading.Lock`, a lock without reentry has no owner.
@@ -343,9 +343,7 @@ class Lock(LookupTarget):
 
         def new_lock(*args: Any, **kwargs: Any) -> Lock:
             spec = spec_for_call(self._source, args, kwargs)
-            lock = Lock(self._get_session, self._create_async_lock, spec, self._owner)
-            lock._holds = self._call_holds
-            return lock
+            return Lock(self._get_session, self._create_async_lock, spec, self._owner)
 
         original = inspect.unwrap(function)
         wraps_generator = inspect.isgeneratorfunction(original) or inspect.isasyncgenfunction(
@@ -353,7 +351,7 @@ class Lock(LookupTarget):
         )
 
         def guarded(*args: Any, **kwargs: Any) -> Any:
-            with new_lock(*args, **kwargs):
+            with (lock := new_lock(*args, **kwargs)), running_call(self, lock._holds.select_only()):
                 result = function(*args, **kwargs)
             if inspect.iscoroutine(result):
                 result.close()
@@ -369,36 +367,26 @@ class Lock(LookupTarget):
             return result
 
         def guarded_generator(*args: Any, **kwargs: Any) -> Generator[Any, Any, Any]:
-            with new_lock(*args, **kwargs) as handle:
+            with (lock := new_lock(*args, **kwargs)):
                 generator = function(*args, **kwargs)
-                # While `close` runs the generator's cleanup, this frame is not on the stack.
-                if handle._hold is not None:
-                    handle._hold.add_block(getattr(generator, "gi_frame", None))
-                return (yield from generator)
+                return (yield from _GeneratorSteps(self, lock._holds.select_only(), generator))
 
         wrapper = guarded_generator if inspect.isgeneratorfunction(function) else guarded
         return cast("F", functools.wraps(function)(wrapper))
 
-    def _caller(self, frame: FrameType | None) -> Caller:
-        return Caller(frame, self._owner, self._lookup, is_async=False)
-
-    def _select(self, caller: Caller, *, is_reading: bool) -> _ThreadHold | None:
+    def _select(self, *, is_reading: bool) -> _ThreadHold | None:
+        caller = Caller(self._owner)
         hold = self._holds.select(caller, is_reading=is_reading)
         if hold is None and self._owner is not None and isinstance(self._source, LockSpec):
-            session = self._get_session()
-            return cast(
-                "_ThreadHold | None",
-                session.holds.select_named(caller, self._source, is_reading=is_reading),
-            )
+            holds = self._get_session().holds
+            hold = holds.select_named(caller, self._source, is_reading=is_reading)
         return hold
 
-    def _try_acquire(
-        self, caller: Caller, blocking: bool, timeout: Duration | None
-    ) -> _ThreadHold | None:
+    def _try_acquire(self, blocking: bool, timeout: Duration | None) -> _ThreadHold | None:
         spec = require_spec(self._source)
         try:
             wait_ms = acquire_wait_ms(spec, blocking, timeout)
-            return self._acquire(spec, wait_ms, caller, is_block=False)
+            return self._acquire(spec, wait_ms, is_block=False)
         except LockError as error:
             if is_busy(error):
                 return None
@@ -408,31 +396,30 @@ class Lock(LookupTarget):
         self,
         spec: LockSpec,
         wait_ms: int | None,
-        caller: Caller,
+        statement: Statement | None = None,
         *,
         is_block: bool,
-        owner: Owner | None = None,
     ) -> _ThreadHold:
-        session = self._get_session()
-        attempt = Attempt(self._holds, session.holds, caller, is_block=is_block, owner=owner)
-        claim = attempt.find_reentered(spec, wait_ms)
-        hold = _ThreadHold(attempt, claim or ThreadClaim(session, spec, is_block=is_block))
-        if attempt.statement is not None and attempt.is_direct:
-            hold.guard = attempt.statement.call_when_dropped(hold.abandon)
+        session, caller = self._get_session(), Caller(self._owner)
+        attempt = Attempt(self._holds, session.holds, caller, statement, is_block=is_block)
+        claim = session.holds.find_reentered(caller, spec, wait_ms)
+        hold = attempt.create_hold(
+            _ThreadHold, claim or ThreadClaim(session, spec, is_block=is_block)
+        )
+        hold.guard = statement and statement.call_when_dropped(hold.abandon)
         try:
             if not hold.join_claim():
                 # Another thread of the same owner has just released the claim.
                 hold.claim = ThreadClaim(session, spec, is_block=is_block)
                 hold.join_claim()
             if (lease := hold.claim.lease) is None:
-                attempt.prepare(hold.claim)
+                session.holds.relate(hold.claim, caller)
                 lease = session.acquire(hold.claim, wait_ms)
             if lease.lost:
                 raise lease_lost(spec.names)
             hold.handle = LockHandle(handles.create_handle(spec.names, hold.claim, lease))
             hold.handle._hold = hold
-            for lost_hold in attempt.succeed(hold):
-                lost_hold.abandon()
+            attempt.succeed(hold)
         except BaseException as error:
             hold.abandon()
             attempt.fail(hold.claim, error)

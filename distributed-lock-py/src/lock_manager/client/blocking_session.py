@@ -17,7 +17,6 @@ import threading
 import time
 import weakref
 from collections.abc import Callable
-from functools import partial
 from typing import Any
 
 from lock_manager.client.claims import CallerClaim
@@ -26,7 +25,7 @@ from lock_manager.client.cluster import Cluster
 from lock_manager.client.errors import Unavailable, client_closed
 from lock_manager.client.identity import derive_client_id
 from lock_manager.client.leases import Lease, lease_time
-from lock_manager.client.ownership import ClientHolds, sweep
+from lock_manager.client.ownership import ClientHolds
 from lock_manager.client.protocol import LockProtocol
 from lock_manager.client.renewal import Renewer
 from lock_manager.client.specs import LockSpec
@@ -102,11 +101,7 @@ class BlockingSession:
         # The remaining attributes are for use on the background loop.
         background_cluster = _BackgroundCluster(settings)
         self._background = LockProtocol(background_cluster, timeout_s)
-        self._renewer = Renewer(
-            self._background,
-            self._call_in_background,
-            partial(sweep, self.claims, may_collect=True),
-        )
+        self._renewer = Renewer(self._background, self._call_in_background)
         self._cleanups = Cleanups(self._background, self._settle)
         self._uses_background = False
         weakref.finalize(self, _close_in_background, background_cluster, self._pid).atexit = False

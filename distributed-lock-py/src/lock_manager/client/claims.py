@@ -19,7 +19,7 @@ class CallerClaim(Acquisition):
     A claim is settled once none of its requests can still take effect and its locks are released.
 
     Attributes:
-        is_block: Whether the claim belongs to a `with` block. No other caller can release it.
+        is_block: Whether a `with` block has created the claim, and ends it after a loss.
         holds: The holds that share this claim. There are several if the lock was reentered.
         is_joinable: Whether a hold can join. It is false once the last hold has ended.
         holds_mutex: Guards `holds` and `is_joinable`, because the threads of one owner may reenter

@@ -63,9 +63,10 @@ class DeadlockDetected(LockError):
     the parent may be waiting for it. Start an independent task with
     `context=contextvars.Context()`.
 
-    A caller that waits for a lock which it or its parent task holds is not reported as deadlocked,
-    because other code may release that hold. Neither is a child task without locks of its own that
-    waits for another task of the same client. Such waits end by their timeouts.
+    A caller that waits for its own permits, or for a lock that its parent task holds, is not
+    reported as deadlocked, because other code may release that hold. Neither is a child task
+    without locks of its own that waits for another task of the same client. Such waits end by their
+    timeouts.
 
     Attributes:
         cycle: The IDs of the clients in the cycle, starting with this client.
@@ -77,25 +78,27 @@ class DeadlockDetected(LockError):
 
 
 class NestedLock(DeadlockDetected, LockTimeout):
-    """A caller requested a lock inside a block in which it already holds that lock.
+    """An owner requested a lock that conflicts with a hold of its own.
 
-    The request could only time out. Pass `reentrant=True` to allow nesting, unless the block has
-    been handed to another thread or task.
+    Pass `reentrant=True` to nest blocks. If the hold belongs to another job of the same thread or
+    task, give each job its own `owner`.
     """
 
     def __init__(self, name: str, client_id: str) -> None:
         LockError.__init__(
             self,
-            f"{name!r} is already held by an enclosing block of the caller. Pass reentrant=True "
-            "to nest blocks. They must request the same lock in the same way, and no suspended "
-            "generator may share the hold unless all requests pass the same owner=",
+            f"{name!r} is already held by this caller. To nest blocks that request the same lock "
+            "in the same way, pass reentrant=True. To wait for another job or generator of this "
+            "thread or task, give each of them its own owner=",
         )
         self.cycle = [client_id]
 
 
 class AmbiguousHold(LockError, RuntimeError):
-    """`Lock.held` or `Lock.release` could refer to several holds, so the call had no effect.
+    """The client cannot determine which hold a call means, so the call had no effect.
 
+    `Lock.held` and `Lock.release` raise this error if there are several holds. A reentrant request
+    without `owner` raises it for a hold from `Lock.acquire`, which may be that of an earlier job.
     Use the handle that `Lock.acquire_handle` returns, or give each caller its own `owner`.
     """
 

@@ -4,8 +4,7 @@ import asyncio
 import functools
 import inspect
 from collections.abc import AsyncGenerator, Callable, Coroutine, Generator, Hashable
-from contextlib import aclosing
-from types import FrameType, TracebackType
+from types import TracebackType
 from typing import Any, Never, cast
 
 from lock_manager.client.base import SpecSource, check_decorated, require_spec, spec_for_call
@@ -18,11 +17,10 @@ from lock_manager.client.ownership import (
     Caller,
     Hold,
     LockHolds,
-    LookupTarget,
     PairedExit,
     Statement,
-    calling_frame,
-    records_lookup,
+    find_call,
+    running_call,
 )
 from lock_manager.client.session import Claim, Session
 from lock_manager.client.specs import LockSpec, acquire_wait_ms
@@ -49,6 +47,10 @@ class _TaskHold(Hold[Claim, LockHandle]):
         handle._release = None
         self.was_canceled_by_loss = self.canceler is not None and self.canceler.stop()
         return _Release(handle, claim, claim.session.end(claim) if self.end() else None)
+
+    def abandon(self) -> None:
+        """Release the hold without waiting for the cluster."""
+        self.release()
 
     def release_by_handle(self) -> _Release:
         """Release the hold, and leave nothing for the end of its block to release."""
@@ -96,7 +98,7 @@ class _Release(Coroutine[Any, Any, None]):
             self._claim.session.abandon(self._claim)
 
 
-class Lock(LookupTarget, AsyncOnly):
+class Lock(AsyncOnly):
     """A distributed lock with the interface of `asyncio.Lock`. `LockClient.lock` creates it.
 
     Use it in an `async with` statement, as a decorator, or through `acquire` and `release`. It may
@@ -113,19 +115,15 @@ class Lock(LookupTarget, AsyncOnly):
     granted afterward. During an outage, that delays `CancelledError` and `asyncio.timeout` by up to
     5 s, and the client then continues in the background.
 
-    If a block inside an asynchronous generator loses its lock, the client cancels whichever task is
-    running the generator or the body of its `async for` loop. A canceled loop body raises
-    `LeaseLost` only if the generator is wrapped in `contextlib.aclosing` in the same task.
-    Otherwise the task ends as canceled, and the client logs a warning. With `owner=`, the client
-    always cancels the task that entered the block.
+    A loss cancels the task that has entered the block, also if the block is inside a suspended
+    asynchronous generator. That task raises `LeaseLost` only if it wraps the generator in
+    `contextlib.aclosing`, and otherwise ends as canceled.
 
     In these cases, code keeps running after a loss, so it must check `held.lost`:
 
-    * A generator is stepped with `anext` or through another iterator, and its steps are so short
-      that the client never finds it running.
+    * Another task runs the code, for example by resuming the generator that has entered the block.
     * The lock decorates a generator, including one under `asynccontextmanager`. The generator's
       next step raises `LeaseLost`.
-    * Another task has entered the block.
     """
 
     def __init__(
@@ -134,9 +132,7 @@ class Lock(LookupTarget, AsyncOnly):
         self._get_session = get_session
         self._source = source
         self._owner = owner
-        self._lookup = None
         self._holds: LockHolds[_TaskHold] = LockHolds()
-        self._call_holds: LockHolds[_TaskHold] = LockHolds()  # Those of decorated functions.
 
     @property
     def held(self) -> LockHandle | None:
@@ -145,34 +141,26 @@ class Lock(LookupTarget, AsyncOnly):
         Inside a function that this lock decorates, it is the handle of the current call.
         Otherwise, `held` and `release` use the first of these holds that exists:
 
-        1. The caller's latest hold, even if it is lost. This includes a hold that a helper acquired
-           for the caller, as in `asyncio.to_thread(lock.acquire)` with the blocking client, or in
-           `asyncio.wait_for(lock.acquire(), 5)`.
-        2. The latest hold that another function of the same thread or task took with `acquire`.
-        3. The latest hold that `acquire` took in the caller's context, for example before the
-           caller's task was created.
-        4. The hold that another caller took with `acquire`, as with a `threading.Lock`.
+        1. The owner's latest hold, even if it is lost.
+        2. The latest hold in the caller's context, which the code that has started the caller's
+           task or thread has acquired. `release` ends no such hold of a block.
+        3. The only hold that another caller took with `acquire`, as with a `threading.Lock`.
 
-        A caller whose acquire has failed or was canceled, or whose own hold has ended, does not
-        reach another caller's hold through the same lock object. It gets None from `held`, and
-        `RuntimeError` from `release`. This applies to the whole task that ran the acquire, and on a
-        thread to the function that used the lock. It ends when that task or thread acquires the
-        lock again. Workers that both take permits and return those of others must therefore use
-        handles.
+        Steps 2 and 3 do not apply to a caller that has itself requested the lock through this
+        object. If its acquire has failed or its hold has ended, it gets None from `held`, and
+        `RuntimeError` from `release`. Code that both takes holds and releases those of other
+        callers must therefore use handles.
 
         Raises:
             AmbiguousHold: The caller has no hold of its own, and other callers have several.
         """
-        caller = self._caller(calling_frame())
-        hold = self._call_holds.select_own(caller, is_reading=True)
-        hold = hold or self._select(caller, is_reading=True)
+        hold = find_call(self) or self._select(is_reading=True)
         return None if hold is None else hold.handle
 
     def locked(self) -> bool:
         """Return whether this object holds the lock. `LockClient.holders` queries the cluster."""
         return self._holds.is_held()
 
-    @records_lookup
     async def acquire(
         self,
         blocking: bool = True,
@@ -194,13 +182,13 @@ class Lock(LookupTarget, AsyncOnly):
             Whether the lock was acquired.
 
         Raises:
-            DeadlockDetected: Waiting would have caused a deadlock.
+            DeadlockDetected: Waiting would have caused a deadlock. This includes `NestedLock`.
+            AmbiguousHold: A reentrant lock without `owner` is already held through `acquire`.
             Refused: The server rejected the request.
             Unavailable: No node responded within the wait plus the client's `timeout`.
         """
-        return await self._try_acquire(self._caller(calling_frame()), blocking, timeout) is not None
+        return await self._try_acquire(blocking, timeout) is not None
 
-    @records_lookup
     async def acquire_handle(
         self, blocking: bool = True, timeout: Duration | None = None
     ) -> LockHandle | None:
@@ -214,17 +202,17 @@ class Lock(LookupTarget, AsyncOnly):
             A handle whose `release` ends exactly this hold, or None if the lock was not acquired.
 
         Raises:
-            DeadlockDetected: Waiting would have caused a deadlock.
+            DeadlockDetected: Waiting would have caused a deadlock. This includes `NestedLock`.
+            AmbiguousHold: A reentrant lock without `owner` is already held through `acquire`.
             Refused: The server rejected the request.
             Unavailable: No node responded within the wait plus the client's `timeout`.
         """
-        hold = await self._try_acquire(self._caller(calling_frame()), blocking, timeout)
+        hold = await self._try_acquire(blocking, timeout)
         if hold is None:
             return None
         hold.has_shared_handle = True
         return hold.handle
 
-    @records_lookup
     def release(self) -> _Release:
         """Start releasing the lock.
 
@@ -242,17 +230,14 @@ class Lock(LookupTarget, AsyncOnly):
             AmbiguousHold: The caller has no hold, and an exclusive lock has a lost and a newer one.
             RuntimeError: The lock is not held.
         """
-        caller = self._caller(calling_frame())
-        while (hold := self._select(caller, is_reading=False)) is not None:
-            if hold.lock_holds.take(hold):
+        while (hold := self._select(is_reading=False)) is not None:
+            if hold.lock_holds.discard(hold):
                 return hold.release()
         raise not_held()
 
     async def __aenter__(self) -> LockHandle:
         spec = require_spec(self._source)
-        hold = await self._acquire(
-            spec, spec.options.wait_ms, self._caller(calling_frame()), is_block=True
-        )
+        hold = await self._acquire(spec, spec.options.wait_ms, Statement.take(self), is_block=True)
         return hold.handle
 
     async def _exit(
@@ -260,11 +245,9 @@ class Lock(LookupTarget, AsyncOnly):
         exc_type: type[BaseException] | None,
         error: BaseException | None,
         traceback: TracebackType | None,
-        statement: Statement | None = None,
+        statement: Statement,
     ) -> None:
-        hold = self._holds.paired_with(statement) or self._holds.select_block(
-            self._caller(calling_frame()), statement
-        )
+        hold = self._holds.select_block(Caller(self._owner), statement)
         if hold.is_active:
             hold.handle._mark_if_interrupted(error)
         await hold.release().wait()
@@ -274,7 +257,7 @@ class Lock(LookupTarget, AsyncOnly):
             isinstance(error, GeneratorExit)
             and hold.canceler is not None
             and was_canceled_by_loss
-            and hold.canceler.canceled_task is asyncio.current_task()
+            and hold.canceler.task is asyncio.current_task()
         )
         is_own_cancellation = was_canceled_by_loss and isinstance(error, asyncio.CancelledError)
         if is_own_cancellation or is_closed_by_loop:
@@ -301,30 +284,28 @@ class Lock(LookupTarget, AsyncOnly):
         if inspect.isgeneratorfunction(function):
             raise TypeError("use lock_manager.blocking.LockClient to guard a synchronous generator")
 
+        def new_lock(*args: Any, **kwargs: Any) -> Lock:
+            return Lock(self._get_session, spec_for_call(self._source, args, kwargs), self._owner)
+
         async def guarded(*args: Any, **kwargs: Any) -> Any:
-            lock = Lock(self._get_session, spec_for_call(self._source, args, kwargs), self._owner)
-            lock._holds = self._call_holds
-            async with lock:
-                return await function(*args, **kwargs)
+            async with (lock := new_lock(*args, **kwargs)):
+                with running_call(self, lock._holds.select_only()):
+                    return await function(*args, **kwargs)
 
         async def guarded_generator(*args: Any, **kwargs: Any) -> AsyncGenerator[Any, Any]:
             # `async with` would cancel the consumer while the generator is suspended.
-            spec = spec_for_call(self._source, args, kwargs)
-            lock = Lock(self._get_session, spec, self._owner)
-            lock._holds = self._call_holds
-            hold = await lock._acquire(
-                spec, spec.options.wait_ms, lock._caller(inspect.currentframe()), is_block=False
-            )
+            lock, generator = new_lock(*args, **kwargs), function(*args, **kwargs)
+            spec = require_spec(lock._source)
+            hold = await lock._acquire(spec, spec.options.wait_ms, is_block=True, is_generator=True)
             try:
-                async with aclosing(function(*args, **kwargs)) as generator:
-                    # While the generator is being canceled, this frame may not be on the stack.
-                    hold.add_block(getattr(generator, "ag_frame", None))
+                try:
                     # Async generators have no `yield from`, so pass on each value or exception
                     # that the consumer sends.
                     resume = functools.partial(generator.asend, None)
                     while not hold.handle.lost:
                         try:
-                            item = await resume()
+                            with running_call(self, hold):
+                                item = await resume()
                         except StopAsyncIteration:
                             break
                         try:
@@ -333,64 +314,60 @@ class Lock(LookupTarget, AsyncOnly):
                             resume = functools.partial(generator.athrow, error)
                         else:
                             resume = functools.partial(generator.asend, sent_value)
+                finally:
+                    with running_call(self, hold):
+                        await generator.aclose()
             except BaseException as error:
                 if hold.is_active:
                     hold.handle._mark_if_interrupted(error)
                 raise
             finally:
-                handle = hold.handle
                 await hold.release().wait()
-                del hold  # It refers to this frame.
-            handle._check_released()
+            hold.handle._check_released()
 
         wrapper = guarded_generator if inspect.isasyncgenfunction(function) else guarded
         return cast("F", functools.wraps(function)(wrapper))
 
-    def _call_handle(self, frame: FrameType | None) -> LockHandle | None:
-        """Return the handle of the decorated call in which `frame` runs, if any."""
-        hold = self._call_holds.select_own(self._caller(frame), is_reading=True)
-        return None if hold is None else hold.handle
-
-    def _caller(self, frame: FrameType | None) -> Caller:
-        return Caller(frame, self._owner, self._lookup, is_async=True)
-
-    def _select(self, caller: Caller, *, is_reading: bool) -> _TaskHold | None:
+    def _select(self, *, is_reading: bool) -> _TaskHold | None:
+        caller = Caller(self._owner)
         hold = self._holds.select(caller, is_reading=is_reading)
         if hold is None and self._owner is not None and isinstance(self._source, LockSpec):
             try:
                 session = self._get_session()
             except RuntimeError:  # A closed client holds nothing.
                 return None
-            return cast(
-                "_TaskHold | None",
-                session.holds.select_named(caller, self._source, is_reading=is_reading),
-            )
+            hold = session.holds.select_named(caller, self._source, is_reading=is_reading)
         return hold
 
-    async def _try_acquire(
-        self, caller: Caller, blocking: bool, timeout: Duration | None
-    ) -> _TaskHold | None:
+    async def _try_acquire(self, blocking: bool, timeout: Duration | None) -> _TaskHold | None:
         spec = require_spec(self._source)
         try:
             wait_ms = acquire_wait_ms(spec, blocking, timeout)
-            return await self._acquire(spec, wait_ms, caller, is_block=False)
+            return await self._acquire(spec, wait_ms, is_block=False)
         except LockError as error:
             if is_busy(error):
                 return None
             raise
 
     async def _acquire(
-        self, spec: LockSpec, wait_ms: int | None, caller: Caller, *, is_block: bool
+        self,
+        spec: LockSpec,
+        wait_ms: int | None,
+        statement: Statement | None = None,
+        *,
+        is_block: bool,
+        is_generator: bool = False,
     ) -> _TaskHold:
-        session = self._get_session()
-        attempt = Attempt(self._holds, session.holds, caller, is_block=is_block)
-        claim = attempt.find_reentered(spec, wait_ms)
-        if claim is not None and (hold := _TaskHold(attempt, claim)).join_claim():
+        session, caller = self._get_session(), Caller(self._owner)
+        attempt = Attempt(self._holds, session.holds, caller, statement, is_block=is_block)
+        claim = session.holds.find_reentered(caller, spec, wait_ms)
+        if claim is not None and (hold := attempt.create_hold(_TaskHold, claim)).join_claim():
             lease = claim.lease
         else:
-            claim = Claim(session, spec, caller.task, is_block=is_block)
-            attempt.prepare(claim)
-            hold = _TaskHold(attempt, claim)
+            # A suspended generator may never get to end its claim after a loss.
+            claim = Claim(session, spec, caller.task, is_block=is_block and not is_generator)
+            session.holds.relate(claim, caller)
+            hold = attempt.create_hold(_TaskHold, claim)
             try:
                 lease = await session.acquire(claim, wait_ms)
             except BaseException as error:
@@ -399,10 +376,9 @@ class Lock(LookupTarget, AsyncOnly):
             hold.join_claim()
         hold.handle = create_handle(spec.names, claim, lease)
         hold.handle._release = hold.release_by_handle
-        if is_block:
-            hold.canceler = BlockCanceler(hold)
-        for lost_hold in attempt.succeed(hold):
-            lost_hold.release()
+        if is_block and not is_generator:
+            hold.canceler = BlockCanceler(claim, caller)
+        attempt.succeed(hold)
         if lease.lost:
             hold.release()
             raise lease_lost(spec.names)

@@ -41,18 +41,11 @@ class Renewer:
     Args:
         protocol: The protocol to use on the background loop.
         call_soon: Schedules a callback on the background loop from any thread.
-        after_renewal: Called on the background loop after each round of keepalives.
     """
 
-    def __init__(
-        self,
-        protocol: LockProtocol,
-        call_soon: Callable[..., None],
-        after_renewal: Callable[[], None],
-    ) -> None:
+    def __init__(self, protocol: LockProtocol, call_soon: Callable[..., None]) -> None:
         self._protocol = protocol
         self._now = protocol.cluster.transport.now
-        self._after_renewal = after_renewal
         self._leases: dict[Lease, Callable[[], None]] = {}
         self._renewal = Alarm(call_soon, self._now, lambda: self._tasks.spawn(self._run_round()))
         # A keepalive may still be waiting for its response when a lease expires.
@@ -94,7 +87,6 @@ class Renewer:
         try:
             if leases:
                 await self._renew(leases)
-                self._after_renewal()
         finally:
             for lease in leases:
                 lease.retry_at_s = now_s + min(lease.interval_s, RETRY_PAUSE_S)

@@ -34,7 +34,7 @@ from lock_manager.client.errors import (
 from lock_manager.client.identity import derive_client_id
 from lock_manager.client.leases import Lease
 from lock_manager.client.local_mutex import LocalMutexes
-from lock_manager.client.ownership import ClientHolds, sweep
+from lock_manager.client.ownership import ClientHolds
 from lock_manager.client.protocol import RELEASE_TIMEOUT_S, LockProtocol
 from lock_manager.client.renewal import Renewer
 from lock_manager.client.specs import LockSpec
@@ -119,11 +119,7 @@ class Session:
         self._background_protocol = LockProtocol(
             Cluster(settings, AsyncioTransport(background.now)), timeout_s
         )
-        self._renewer = Renewer(
-            self._background_protocol,
-            background.call_soon,
-            partial(sweep, self.unsettled, may_collect=False),
-        )
+        self._renewer = Renewer(self._background_protocol, background.call_soon)
         self._cleanups = Cleanups(self._background_protocol, self._settle)
         self._watchdog = Watchdog(background, self._background_protocol.cluster, self.abandon)
         self._closing: asyncio.Task[None] | None = None
@@ -276,7 +272,7 @@ class Session:
             if claim.has_mutexes:
                 claim.mutexes.release(claim.spec.names)
             for hold in list(claim.holds):  # The caller may never release a lost hold.
-                self.holds.unlink(hold)
+                self.holds.discard(hold)
             claim.report_change()
 
     def _on_lost(self, claim: Claim) -> None:

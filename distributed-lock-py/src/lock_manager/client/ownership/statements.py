@@ -9,10 +9,8 @@ import functools
 import threading
 import weakref
 from collections.abc import Callable
-from types import FrameType, TracebackType
-from typing import Any
-
-from lock_manager.client.ownership.owners import calling_frame
+from types import TracebackType
+from typing import Any, cast
 
 type ExitMethod[R] = Callable[
     [type[BaseException] | None, BaseException | None, TracebackType | None], R
@@ -20,30 +18,26 @@ type ExitMethod[R] = Callable[
 
 
 class Statement:
-    """One execution of a `with` statement, or one entry of an exit stack.
+    """One lookup of a lock's exit method.
 
     Attributes:
-        is_direct: Whether it is a `with` statement, and not an exit stack.
-        call_site: Identifies the call that looked up the exit method.
-        exit_method: The statement's own exit method.
-        hold: What the statement has acquired.
+        exit_method: The result of the lookup.
+        hold: What the statement has acquired, or None if the program calls the methods itself.
+        is_direct: Whether this is a `with` statement, and not an exit stack.
         was_dropped: Whether the callback of `call_when_dropped` has run.
     """
 
-    exit_method: weakref.ref[Callable[..., object]]
+    exit_method: weakref.ref[functools.partial[Any]]
     hold: Any = None
-    was_dropped = False
-
-    def __init__(self, frame: FrameType | None, *, is_direct: bool) -> None:
-        self.is_direct = is_direct
-        self.call_site = _identify(frame)
+    is_direct = was_dropped = False
 
     def call_when_dropped(self, callback: Callable[[], None]) -> object:
-        """Call `callback` when the statement ends, for as long as the result is referenced.
+        """Call `callback` when a `with` statement ends, for as long as the result is referenced.
 
         An exception from a signal handler can arrive after `__enter__` has acquired the lock but
         before the block starts, or on the first instruction of `__exit__`. No `try` statement
-        covers those places, but the `with` statement drops its exit method however it ends.
+        covers those places, but the `with` statement drops its exit method however it ends. An exit
+        stack is not watched, because a program may discard it in order to keep the lock.
         """
 
         def on_dropped(_: object) -> None:
@@ -51,16 +45,27 @@ class Statement:
             callback()
 
         exit_method = self.exit_method()
-        return None if exit_method is None else weakref.ref(exit_method, on_dropped)
+        return weakref.ref(exit_method, on_dropped) if exit_method and self.is_direct else None
+
+    @staticmethod
+    def take(lock: object) -> Statement | None:
+        """Return the statement that is entering a lock, or None if the method is called by hand."""
+        statement, _entering.statement = _find_entering(lock), None
+        return statement
 
 
 class _Entering(threading.local):
-    """The statement that enters its block next on this thread."""
+    """The latest lookup of an exit method on this thread."""
 
     statement: Statement | None = None
 
 
 _entering = _Entering()
+
+
+def _find_entering(lock: object) -> Statement | None:
+    exit_method = (statement := _entering.statement) and statement.exit_method()
+    return statement if exit_method and exit_method.args == (lock,) else None
 
 
 class PairedExit[R]:
@@ -70,25 +75,23 @@ class PairedExit[R]:
         self._method = method
 
     def __get__(self, lock: object, owner: type | None = None) -> ExitMethod[R]:
-        frame, is_direct = calling_frame(), lock is not None
-        # In Python 3.15, an exit stack binds the method through a helper, which calls `inspect`.
-        if frame is not None and frame.f_globals.get("__name__") == "inspect":
-            frame, is_direct = frame.f_back and frame.f_back.f_back, False
-        statement = Statement(frame, is_direct=is_direct)
+        _entering.statement = statement = Statement()
         arguments = () if lock is None else (lock,)
         method = functools.partial(self._method, *arguments, statement=statement)
         statement.exit_method = weakref.ref(method)
-        _entering.statement = statement
         return method
 
 
-def take_statement(frame: FrameType | None) -> Statement | None:
-    """Return the statement that `frame` is entering, or None if it calls the method by hand."""
-    statement, _entering.statement = _entering.statement, None
-    if statement is None or statement.call_site != _identify(frame) or not statement.exit_method():
-        return None
-    return statement
+class PairedEnter[R]:
+    """A descriptor for `__enter__`, which recognizes a `with` statement.
 
+    A `with` statement looks up this method after the exit method, and an exit stack before it.
+    """
 
-def _identify(frame: FrameType | None) -> object:
-    return frame and (id(frame), id(frame.f_code))
+    def __init__(self, method: Callable[..., R]) -> None:
+        self._method = method
+
+    def __get__(self, lock: object, owner: type | None = None) -> Callable[[], R]:
+        if (statement := _find_entering(lock)) is not None:
+            statement.is_direct = True
+        return cast("Callable[[], R]", self._method.__get__(lock, owner))
