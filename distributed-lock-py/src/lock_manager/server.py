@@ -14,7 +14,7 @@ It binds the sockets, opens the store and serves until SIGTERM or Ctrl-C. It the
 * Snapshots: `core/locks/snapshot`, `node/compaction`.
 * Addresses and joining: `node/member_addresses`, `node/admission`.
 * Storage and old formats: `storage`, `storage/tables`, `storage/legacy`.
-* Damage and repair: `storage/integrity/commit_counter`, `core/log_report`,
+* Damage and repair: `storage/commit_counter`, `core/log_report`,
   `storage/integrity/salvage`.
 * Slow and full disks: `node/lifecycle/disk_monitor`, `storage/disk_reserve`, `storage/database`.
 * Safety checks in production: `core/raft/safety`.
@@ -28,8 +28,8 @@ from contextlib import ExitStack, closing, suppress
 from functools import partial
 
 from lock_manager import __version__
-from lock_manager.api.raft_view import raft_route
-from lock_manager.api.response_schemas import Error, NodeMetrics, NodeStatus
+from lock_manager.api.raft_route import raft_route
+from lock_manager.api.response_schemas import Error
 from lock_manager.api.routes import routes
 from lock_manager.config import Config, parse
 from lock_manager.metrics import Metrics
@@ -38,6 +38,7 @@ from lock_manager.node.admission import request_position
 from lock_manager.node.lifecycle.closed_directory import ClosedDirectory
 from lock_manager.node.node import LockNode
 from lock_manager.node.reporting import RETAINED_EVENTS
+from lock_manager.node.status_schemas import NodeMetrics, NodeStatus
 from lock_manager.storage import Store, StoreError, startup
 from lock_manager.storage.loading import startup_errors
 from lock_manager.transport.joining import JOIN_PATH, JoinListener

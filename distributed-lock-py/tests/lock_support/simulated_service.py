@@ -7,9 +7,9 @@ from pathlib import Path
 from random import Random
 from typing import Any
 
-from lock_manager.api.response_schemas import NodeStatus
 from lock_manager.core.locks.commands import Command, ForceRelease
 from lock_manager.core.locks.machine import LockMachine
+from lock_manager.node.status_schemas import NodeStatus
 from lock_support.simulated_cluster import HTTP_PORT, RAFT_PORT, SimulatedCluster, simulate
 from testkit.sim.machines import Machine
 

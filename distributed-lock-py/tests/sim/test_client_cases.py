@@ -13,7 +13,6 @@ from uuid import UUID
 import pytest
 from aiohttp import web
 
-from lock_manager.api.errors import ApiError
 from lock_manager.client import (
     DeadlockDetected,
     LeaseLost,
@@ -25,6 +24,7 @@ from lock_manager.client import (
 )
 from lock_manager.core.locks.commands import Acquire, Release, Withdraw
 from lock_manager.node.service import NodeService
+from lock_manager.vendor.nodekit.http.errors import ApiError
 from lock_support.simulated_cluster import HTTP_PORT
 from lock_support.simulated_service import Balancer, SimulatedService, simulate_service
 from testkit.sim.virtual_loop import current_process

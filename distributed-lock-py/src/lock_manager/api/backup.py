@@ -11,7 +11,7 @@ log, in parts, so the new cluster bootstraps as usual and no file has to be copi
 import hashlib
 import time
 from collections.abc import Iterator
-from datetime import UTC, datetime
+from datetime import datetime
 from typing import Annotated, Literal
 
 import msgspec
@@ -25,6 +25,7 @@ from lock_manager.core.locks.commands import (
     Restore,
     RestoredHold,
 )
+from lock_manager.node.token_floor import choose_token_floor, clock_error, current_time
 from lock_manager.vendor.nodekit.http.errors import ApiError
 
 # A restore is rejected if this node's clock is further behind the backup's creation time.
@@ -126,7 +127,7 @@ def encode_backup(snapshot: bytes) -> Iterator[bytes]:
 
     last_token, groups = export_holds(snapshot)
     digest = hashlib.sha256(b"%d" % last_token)
-    yield b'{"format":1,"created_at":%s,' % msgspec.json.encode(_now())
+    yield b'{"format":1,"created_at":%s,' % msgspec.json.encode(current_time())
     yield b'"last_fencing_token":%d,"holds":[' % last_token
     separator = b"\n"
     for group in filter(None, groups):
@@ -164,7 +165,7 @@ def restore_command(body: RestoreBody) -> Restore:
         raise ApiError(400, "Invalid field", field="checksum", detail=detail)
     depends_on_clock = (body.min_fencing_token or 0) <= body.last_fencing_token
     if depends_on_clock and time.time() + MAX_CLOCK_SKEW_S < body.created_at.timestamp():
-        raise _clock_error(f"the backup was created at {body.created_at.isoformat()}")
+        raise clock_error(f"the backup was created at {body.created_at.isoformat()}")
     holds = tuple(
         RestoredHold(
             check_name(hold.client_id, f"holds[{index}].client_id"),
@@ -183,40 +184,3 @@ def restore_command(body: RestoreBody) -> Restore:
     )
     token_floor = choose_token_floor(body.last_fencing_token, body.min_fencing_token)
     return Restore(body.checksum, token_floor, holds, body.part != "more", body.request_id or "")
-
-
-def choose_token_floor(last_known_token: int, min_fencing_token: int | None) -> int:
-    """Return a number that is higher than every token of a lost cluster (guarantee 13).
-
-    The lost cluster may have issued any number of tokens after `last_known_token`. The result is
-    therefore the Unix time in microseconds. No cluster issues a million tokens per second, so its
-    counter never overtakes that time, even if it started from an earlier result of this function.
-
-    Adding a fixed margin would be unsafe, because restoring one backup twice would issue the same
-    tokens twice. Nothing that survives a disaster records the last token, so every scheme needs an
-    outside source such as the wall clock.
-
-    Raises:
-        ApiError: Status 409, if the clock is behind the known token and the operator has not given
-            a higher `min_fencing_token`.
-    """
-    now_us = time.time_ns() // 1000
-    if min_fencing_token is not None and min_fencing_token > last_known_token:
-        return max(now_us, last_known_token + 1, min_fencing_token - 1)
-    if now_us <= last_known_token:
-        raise _clock_error(f"token {last_known_token} is higher than the time in microseconds")
-    return now_us
-
-
-def _clock_error(evidence: str) -> ApiError:
-    return ApiError(
-        409,
-        "Clock is behind",
-        detail=f"This node's clock shows {_now().isoformat()}, but {evidence}. "
-        "Correct the clock, or set min_fencing_token above every token that was ever issued.",
-    )
-
-
-def _now() -> datetime:
-    """Return the time from the same clock as `choose_token_floor`."""
-    return datetime.fromtimestamp(time.time(), UTC)

@@ -3,18 +3,16 @@
 import asyncio
 from collections.abc import Callable, Iterator
 from functools import partial
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 import msgspec
 
 from lock_manager.api import listing
 from lock_manager.api.backup import (
     RestoreBody,
-    choose_token_floor,
     encode_backup,
     restore_command,
 )
-from lock_manager.api.errors import NotLeaderError
 from lock_manager.api.leader_routing import LeaderRouter, WaiterLimit
 from lock_manager.api.overview import encode_overview
 from lock_manager.api.response_schemas import (
@@ -48,7 +46,6 @@ from lock_manager.api.schemas import (
     keepalive_command,
     release_command,
 )
-from lock_manager.api.service import LockService
 from lock_manager.core.locks.commands import (
     Command,
     ForceRelease,
@@ -59,6 +56,10 @@ from lock_manager.core.locks.commands import (
 from lock_manager.core.locks.machine import LockMachine
 from lock_manager.core.locks.replies import Reply
 from lock_manager.core.locks.views import holders_view
+from lock_manager.node.pending import PendingRequest
+from lock_manager.node.results import NotLeaderError
+from lock_manager.node.service import NodeService
+from lock_manager.node.token_floor import choose_token_floor
 from lock_manager.vendor.nodekit.config.addresses import parse_address
 from lock_manager.vendor.nodekit.config.settings import node_name
 from lock_manager.vendor.nodekit.http import json_body
@@ -67,9 +68,6 @@ from lock_manager.vendor.nodekit.http.errors import ApiError
 from lock_manager.vendor.nodekit.http.json_body import convert_query
 from lock_manager.vendor.nodekit.http.request import Request
 from lock_manager.vendor.nodekit.peers.proxy import PeerProxy
-
-if TYPE_CHECKING:
-    from lock_manager.node.pending import PendingRequest
 
 # The frequent requests reuse their decoders. The others use `_parse_body`.
 _acquire_decoder = msgspec.json.Decoder(AcquireBody)
@@ -87,7 +85,7 @@ class CommandResponder:
 
     def __init__(
         self,
-        service: LockService,
+        service: NodeService,
         router: LeaderRouter,
         request: Request,
         waiter_limit: WaiterLimit | None,
@@ -145,7 +143,7 @@ class Handlers:
 
     def __init__(
         self,
-        service: LockService,
+        service: NodeService,
         router: LeaderRouter,
         waiter_limit: WaiterLimit,
         peer_proxy: PeerProxy | None,

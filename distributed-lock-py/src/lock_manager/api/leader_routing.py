@@ -14,7 +14,7 @@ from typing import Any
 
 import msgspec
 
-from lock_manager.api.errors import NotLeaderError, redirect_to_leader
+from lock_manager.node.results import NotLeaderError
 from lock_manager.vendor.nodekit.config.nat import Nat
 from lock_manager.vendor.nodekit.http.application import run_handler
 from lock_manager.vendor.nodekit.http.errors import ApiError
@@ -59,7 +59,7 @@ class LeaderRouter:
             if wants_forwarding(request, self._nat):
                 run_handler(partial(self._route, error=error), request)
             else:
-                request.reject(redirect_to_leader(request.target, error))
+                request.reject(_redirect_to_leader(request.target, error))
         elif isinstance(error, ApiError):
             request.reject(error)
         else:
@@ -84,10 +84,27 @@ class LeaderRouter:
             or error.leader is None
             or not wants_forwarding(request, self._nat)
         ):
-            raise redirect_to_leader(request.target, error)
+            raise _redirect_to_leader(request.target, error)
         connections = _CONNECTIONS_PER_FORWARD if request.target.startswith(_WAITING_PATHS) else 0
         self._waiter_limit.waiting += connections
         try:
             await self._forwarder.forward(request, error.leader)
         finally:
             self._waiter_limit.waiting -= connections
+
+
+def _redirect_to_leader(target: str, error: NotLeaderError) -> ApiError:
+    """Build a 307 redirect to the leader, or a 503 if there is no leader.
+
+    `target` is the path and query string of the original request.
+    """
+    if error.leader is None:
+        reason = {"reason": error.reason} if error.reason else {}
+        return ApiError(503, "No leader", headers={"Retry-After": "1"}, **reason)
+    return ApiError(
+        307,
+        "Not the leader",
+        headers={"Location": error.leader + target},
+        leader_id=error.leader_id,
+        leader=error.leader,
+    )

@@ -41,6 +41,7 @@ from lock_manager.core.locks.replies import (
     WithdrawDone,
     Withdrawn,
 )
+from lock_manager.node.results import restore_in_progress_error
 from lock_manager.vendor.nodekit.http.errors import ApiError
 
 
@@ -121,22 +122,6 @@ def response_body(command: Command, reply: Reply) -> msgspec.Struct | dict[str, 
             return {"status": "done"}
         case _:
             assert_never(reply)
-
-
-def restore_in_progress_error() -> ApiError:
-    """Build the 503 error for a request that arrived while a backup is only partly loaded."""
-    return ApiError(503, "Restore in progress", headers={"Retry-After": "1"}, definite=True)
-
-
-def awaiting_restore_error(raise_tokens_command: str) -> ApiError:
-    """Build the 503 error for a request to an empty cluster that runs with `--await_restore`."""
-    return ApiError(
-        503,
-        "Waiting for restore",
-        headers={"Retry-After": "1"},
-        definite=True,
-        detail=f"Restore a backup, or run {raise_tokens_command} if there is none.",
-    )
 
 
 def _describe_kind_mismatch(command: Command, reply: KindMismatch) -> str:

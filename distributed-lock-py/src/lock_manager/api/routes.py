@@ -42,8 +42,8 @@ from lock_manager.api.schemas import (
     WatchQuery,
     WithdrawBody,
 )
-from lock_manager.api.service import LockService
 from lock_manager.core.locks.views import HoldersView, LockView
+from lock_manager.node.service import NodeService
 from lock_manager.vendor.nodekit.config.nat import NO_NAT, Nat
 from lock_manager.vendor.nodekit.http.routes import Route
 from lock_manager.vendor.nodekit.peers.forwarding import Forwarder
@@ -129,7 +129,7 @@ def _with_common_responses(extra: dict[int, str]) -> dict[int, str]:
 
 
 def routes(
-    service: LockService,
+    service: NodeService,
     max_waiting: int,
     peer_proxy: PeerProxy | None = None,
     forwarder: Forwarder | None = None,

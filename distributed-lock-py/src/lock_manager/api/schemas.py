@@ -3,7 +3,7 @@
 Commands represent an omitted optional field as 0 or as an empty string.
 """
 
-from typing import TYPE_CHECKING, Annotated, Literal
+from typing import Annotated, Literal
 
 import msgspec
 from msgspec import Meta
@@ -21,9 +21,6 @@ from lock_manager.core.locks.commands import (
     fingerprint,
 )
 from lock_manager.vendor.nodekit.http.errors import ApiError
-
-if TYPE_CHECKING:
-    pass
 
 MAX_LOCKS_PER_REQUEST = 64
 MAX_NAME_BYTES = 256

@@ -86,7 +86,7 @@ def _examine(path: Path) -> Findings:
 
 
 def _salvage(path: Path) -> str:
-    from lock_manager.api.backup import choose_token_floor
+    from lock_manager.node.token_floor import choose_token_floor
     from lock_manager.storage.integrity.salvage import apply_salvage, plan_salvage
     from lock_manager.storage.loading import startup_errors
 

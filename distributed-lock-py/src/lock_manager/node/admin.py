@@ -14,13 +14,13 @@ from typing import NamedTuple
 
 from msgspec.structs import replace
 
-from lock_manager.api.backup import choose_token_floor
-from lock_manager.api.errors import NotLeaderError
 from lock_manager.core.raft import Accepted, LogEntry, Member, Rejected, RejectReason, Role
 from lock_manager.core.raft.core import RaftCore
 from lock_manager.core.raft.tracker import PeerState
 from lock_manager.node.member_addresses import MemberDirectory
 from lock_manager.node.pending import leadership_lost_error
+from lock_manager.node.results import NotLeaderError
+from lock_manager.node.token_floor import choose_token_floor
 from lock_manager.vendor.nodekit.config.addresses import parse_address
 from lock_manager.vendor.nodekit.http.errors import ApiError
 from lock_manager.vendor.nodekit.system.tasks import fail_pending

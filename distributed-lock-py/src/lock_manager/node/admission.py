@@ -12,11 +12,11 @@ import logging
 import ssl
 from collections.abc import Callable
 
-from lock_manager.api.errors import NotLeaderError
 from lock_manager.config import Config
 from lock_manager.core.raft.core import RaftCore
 from lock_manager.node.admin import AdminOperations
 from lock_manager.node.member_addresses import MemberDirectory
+from lock_manager.node.results import NotLeaderError
 from lock_manager.transport.joining import JoinRequest, JoinResponse, send_join_request
 from lock_manager.vendor.nodekit.config.addresses import parse_advertised_address
 from lock_manager.vendor.nodekit.config.settings import node_name

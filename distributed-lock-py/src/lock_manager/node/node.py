@@ -32,8 +32,6 @@ from time import perf_counter
 
 from msgspec.structs import replace
 
-from lock_manager.api.errors import NotLeaderError
-from lock_manager.api.raft_view import RaftObserver
 from lock_manager.config import Config
 from lock_manager.core.locks.commands import (
     GRANT_COUNT_RULES,
@@ -80,7 +78,9 @@ from lock_manager.node.lifecycle.open_directory import OpenDirectory
 from lock_manager.node.lifecycle.repair import RepairPhase, RepairProgress
 from lock_manager.node.member_addresses import MemberDirectory, build_hello, member_from_hello
 from lock_manager.node.pending import PendingRequest, ProposedBatch
+from lock_manager.node.raft_view import RaftObserver
 from lock_manager.node.reporting import Reporter
+from lock_manager.node.results import NotLeaderError
 from lock_manager.node.service import NodeService
 from lock_manager.node.status import NodeMonitor, explain_no_leader, no_leader_reason
 from lock_manager.node.timer_trace import TRACE_INTERVAL_S, TimerTrace

@@ -24,9 +24,9 @@ from collections.abc import Iterable
 
 import msgspec
 
-from lock_manager.api.service import Listener
 from lock_manager.core.locks.commands import Batch, Cancel, Command, Undelivered
 from lock_manager.core.locks.replies import Acquired, Outcomes, Queued, Reply, Resolution
+from lock_manager.node.results import Listener
 from lock_manager.vendor.nodekit.http.errors import ApiError
 
 MAX_BATCH_COMMANDS = 1024

@@ -3,8 +3,6 @@
 import asyncio
 import logging
 
-from lock_manager.api.responses import awaiting_restore_error, restore_in_progress_error
-from lock_manager.api.service import Listener
 from lock_manager.config import Config
 from lock_manager.core.locks import views
 from lock_manager.core.locks.commands import (
@@ -23,6 +21,7 @@ from lock_manager.node.flush_scheduler import FlushScheduler
 from lock_manager.node.lifecycle.disk_monitor import DiskMonitor
 from lock_manager.node.pending import PendingRequest, Proposals
 from lock_manager.node.reads import PendingReads
+from lock_manager.node.results import Listener, awaiting_restore_error, restore_in_progress_error
 from lock_manager.node.watches import Watches
 from lock_manager.storage.snapshots import SnapshotAbandonedError, SnapshotManager
 from lock_manager.vendor.nodekit.http.errors import ApiError

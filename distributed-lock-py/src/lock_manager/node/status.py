@@ -7,7 +7,6 @@ from typing import Literal
 from msgspec import UNSET
 from msgspec.structs import asdict
 
-from lock_manager.api.response_schemas import MemberStatus, NodeMetrics, NodeStatus
 from lock_manager.config import Config
 from lock_manager.core.raft import (
     Role,
@@ -22,6 +21,7 @@ from lock_manager.node.lifecycle.repair import RepairPhase, RepairProgress
 from lock_manager.node.member_addresses import MemberDirectory
 from lock_manager.node.service import NodeService
 from lock_manager.node.stalls import SAMPLE_INTERVAL_S, StallDetector
+from lock_manager.node.status_schemas import MemberStatus, NodeMetrics, NodeStatus
 from lock_manager.storage import Store
 from lock_manager.storage.snapshots import SnapshotManager
 from lock_manager.transport.peers import PeerTransport

@@ -11,11 +11,11 @@ import msgspec
 from lock_manager.core.peer_registry import PeerIdentity
 from lock_manager.core.raft import Persist, RestoredState, Snapshot
 from lock_manager.storage import directory, legacy, tables
+from lock_manager.storage.commit_counter import CommitCounter
 from lock_manager.storage.directory import COMMITS_FILE, DATABASE_FILE, IDENTITY_FILE, WAL_FILE
 from lock_manager.storage.disk_reserve import DiskFullError, DiskReserve
 from lock_manager.storage.errors import CorruptStoreError
 from lock_manager.storage.identity import Identity
-from lock_manager.storage.integrity.commit_counter import CommitCounter
 from lock_manager.storage.integrity.scan import ScanInterruptedError, Scanner
 from lock_manager.storage.loading import VALUE_ERRORS, connect, stage_store
 from lock_manager.vendor.nodekit.lifecycle.disk.errors import (

@@ -10,10 +10,10 @@ from typing import NamedTuple
 from lock_manager.core.peer_registry import PeerIdentity
 from lock_manager.core.raft import Persist, RestoredState
 from lock_manager.storage import directory, tables
+from lock_manager.storage.commit_counter import CommitCounter, require_commit_count
 from lock_manager.storage.directory import DATABASE_FILE, IDENTITY_FILE, WAL_FILE
 from lock_manager.storage.errors import BusyStoreError, CorruptStoreError, StoreError
 from lock_manager.storage.identity import Identity
-from lock_manager.storage.integrity.commit_counter import CommitCounter, require_commit_count
 from lock_manager.vendor.nodekit.formats import checked_json
 from lock_manager.vendor.nodekit.lifecycle.disk.errors import (
     ErrorKind,

@@ -9,12 +9,12 @@ import msgspec
 
 from lock_manager.core.raft import RestoredState
 from lock_manager.storage import directory
+from lock_manager.storage.commit_counter import read_commit_count
 from lock_manager.storage.database import Database
 from lock_manager.storage.directory import DATABASE_FILE, IDENTITY_FILE
 from lock_manager.storage.disk_reserve import DiskReserve
 from lock_manager.storage.errors import CorruptStoreError, StoreError
 from lock_manager.storage.identity import SERVICE, Identity, Owner
-from lock_manager.storage.integrity.commit_counter import read_commit_count
 from lock_manager.storage.integrity.inspection import (
     StoreInspection,
     check_owner,

@@ -13,17 +13,17 @@ import msgspec
 import pytest
 
 from lock_manager.api import listing
-from lock_manager.api.errors import ApiError, NotLeaderError
 from lock_manager.api.routes import routes
-from lock_manager.api.service import Listener
 from lock_manager.core.locks import views
 from lock_manager.core.locks.commands import Acquire, Batch, Command, LockRequest, LockType
 from lock_manager.core.locks.machine import LockMachine
 from lock_manager.core.locks.replies import Acquired, Granted, LockBusy, Released
 from lock_manager.metrics import Metrics
 from lock_manager.node.pending import PendingRequest
+from lock_manager.node.results import Listener, NotLeaderError
 from lock_manager.vendor.nodekit.http.application import Api
 from lock_manager.vendor.nodekit.http.auth import COMMON_RIGHTS, Token, Tokens
+from lock_manager.vendor.nodekit.http.errors import ApiError
 from lock_manager.vendor.nodekit.http.server import HttpServer
 from lock_manager.vendor.nodekit.observability import request_log
 from lock_manager.vendor.nodekit.observability.logs import RateLimitedLogger

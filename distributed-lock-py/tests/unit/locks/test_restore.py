@@ -8,7 +8,6 @@ import pytest
 from msgspec.structs import replace
 
 from lock_manager.api.backup import RestoreBody, encode_backup, restore_command
-from lock_manager.api.errors import ApiError
 from lock_manager.core.locks import views
 from lock_manager.core.locks.commands import LeaderStarted, RaiseTokens
 from lock_manager.core.locks.dedup import RETAIN_MS
@@ -21,6 +20,7 @@ from lock_manager.core.locks.replies import (
     Restored,
     RestoreInProgress,
 )
+from lock_manager.vendor.nodekit.http.errors import ApiError
 from lock_support import snapshot_codec
 from lock_support.machine_driver import MachineDriver
 

@@ -8,7 +8,6 @@ from unittest.mock import Mock
 
 import pytest
 
-from lock_manager.api.errors import ApiError, NotLeaderError
 from lock_manager.config import parse
 from lock_manager.core.locks.commands import (
     RULES_VERSION,
@@ -37,7 +36,9 @@ from lock_manager.core.raft import (
 from lock_manager.metrics import Metrics
 from lock_manager.node.lifecycle.closed_directory import ClosedDirectory
 from lock_manager.node.node import LockNode
+from lock_manager.node.results import NotLeaderError
 from lock_manager.storage import Owner, Store, StoreFailedError
+from lock_manager.vendor.nodekit.http.errors import ApiError
 from lock_manager.vendor.nodekit.http.events import EventHub
 from lock_support import snapshot_codec
 from testkit.cluster import until

@@ -8,7 +8,6 @@ import asyncio
 
 import pytest
 
-from lock_manager.api.errors import ApiError, NotLeaderError
 from lock_manager.core.locks.commands import (
     Acquire,
     Batch,
@@ -19,6 +18,8 @@ from lock_manager.core.locks.commands import (
 )
 from lock_manager.core.locks.machine import LockMachine
 from lock_manager.node.pending import MAX_BATCH_COMMANDS, PendingRequest, Proposals, ProposedBatch
+from lock_manager.node.results import NotLeaderError
+from lock_manager.vendor.nodekit.http.errors import ApiError
 
 LOCK = (LockRequest("a"),)
 

@@ -25,8 +25,8 @@ from lock_manager.core.raft import (
 )
 from lock_manager.storage import CorruptStoreError, Store, StoreError, StoreFailedError, loading
 from lock_manager.storage import store as store_module
+from lock_manager.storage.commit_counter import CommitCounter
 from lock_manager.storage.disk_reserve import DiskFullError
-from lock_manager.storage.integrity.commit_counter import CommitCounter
 from lock_manager.vendor.nodekit.config.settings import ConfigError
 from lock_support.raft_invariants import DiskImage
 from lock_support.store_samples import MEMBERS, OWNER, entry

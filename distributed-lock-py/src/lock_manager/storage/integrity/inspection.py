@@ -6,10 +6,10 @@ from typing import NamedTuple
 from lock_manager.core.raft import Configuration, RestoredState
 from lock_manager.core.raft.membership import ConfigurationHistory
 from lock_manager.storage import directory
+from lock_manager.storage.commit_counter import read_commit_count
 from lock_manager.storage.directory import IDENTITY_FILE, WAL_FILE
 from lock_manager.storage.errors import BusyStoreError, CorruptStoreError
 from lock_manager.storage.identity import Identity, Owner
-from lock_manager.storage.integrity.commit_counter import read_commit_count
 from lock_manager.storage.loading import load_store, startup_errors
 from lock_manager.vendor.nodekit.config.errors import DirectoryError
 from lock_manager.vendor.nodekit.lifecycle.facts import Condition, Inspection

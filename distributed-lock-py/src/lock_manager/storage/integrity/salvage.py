@@ -14,10 +14,10 @@ from msgspec.structs import replace
 
 from lock_manager.core.raft import EntryKind, HardState, LogEntry, RestoredState, Snapshot
 from lock_manager.storage import directory, tables
+from lock_manager.storage.commit_counter import read_commit_count
 from lock_manager.storage.directory import DATABASE_FILE, SALVAGED_FILE
 from lock_manager.storage.errors import CorruptStoreError
 from lock_manager.storage.identity import SERVICE, Identity, Owner
-from lock_manager.storage.integrity.commit_counter import read_commit_count
 from lock_manager.storage.integrity.inspection import last_configuration, read_identity
 from lock_manager.storage.loading import VALUE_ERRORS, stage_store
 from lock_manager.vendor.nodekit.formats import checked_json

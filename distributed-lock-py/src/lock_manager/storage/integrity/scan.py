@@ -13,10 +13,10 @@ from contextlib import suppress
 from pathlib import Path
 
 from lock_manager.storage import tables
+from lock_manager.storage.commit_counter import require_commit_count
 from lock_manager.storage.directory import DATABASE_FILE, IDENTITY_FILE
 from lock_manager.storage.errors import CorruptStoreError
 from lock_manager.storage.identity import Identity
-from lock_manager.storage.integrity.commit_counter import require_commit_count
 from lock_manager.storage.loading import HEADER_BYTES
 from lock_manager.vendor.nodekit.config.settings import ConfigError
 from lock_manager.vendor.nodekit.lifecycle.disk.scan import evict_from_page_cache
