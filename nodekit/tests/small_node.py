@@ -31,7 +31,8 @@ from nodekit.http.server import HttpServer
 from nodekit.http.static import StaticFiles
 from nodekit.observability import logs
 from nodekit.observability.metrics import format_prometheus
-from nodekit.peers.connections import Link, PeerLinks
+from nodekit.peers.connections import PeerLinks
+from nodekit.peers.link import Link
 from nodekit.system import process
 from nodekit.system.data_dir import DataDir
 

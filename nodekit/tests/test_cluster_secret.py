@@ -3,7 +3,6 @@
 import os
 import sys
 from pathlib import Path
-from unittest import mock
 
 import aiohttp
 import msgspec
@@ -135,8 +134,11 @@ def test_secret_of_only_control_characters_does_not_match_a_missing_header() -> 
 
 
 async def test_secret_is_withheld_from_a_node_that_claims_to_accept_an_inquiry(monkeypatch) -> None:
+    async def claim(stream, *_):
+        await stream.first_frame
+        stream.send(msgspec.msgpack.encode(Rejection("not open", is_inquiry=True)))
+
     async with Peer("stranger", secret=b"other").serving() as stranger:
-        claim = msgspec.msgpack.encode(Rejection("not open", is_inquiry=True))
-        monkeypatch.setattr(stranger.links, "_encoder", mock.Mock(encode=lambda _: claim))
+        monkeypatch.setattr(stranger.links._handshaker, "accept", claim)
         with pytest.raises(RejectedError, match="not open"):
             await secret_headers_for(stranger.url, "node", "/peer/link", ClusterSecret(b"s"), None)

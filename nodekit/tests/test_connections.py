@@ -21,13 +21,14 @@ from nodekit.config.tls import TlsContexts
 from nodekit.http.application import Api
 from nodekit.http.routes import Route
 from nodekit.peers import connections, resolver
-from nodekit.peers.connections import Link, PeerLinks
+from nodekit.peers.connections import PeerLinks
 from nodekit.peers.frames import FrameStream
 from nodekit.peers.handshake import (
     Cause,
     Handshake,
     LinkFailure,
 )
+from nodekit.peers.link import FRAME_TARGET_BYTES, MAX_FRAME_BYTES, OUTBOX_BYTES, Link
 from nodekit.peers.proofs import LinkProofs
 from nodekit.system import tasks
 from nodekit.tests.support import Counters, send_raw, serving, wait_until
@@ -132,7 +133,7 @@ async def test_messages_of_one_iteration_are_batched_in_order() -> None:
         await wait_until(lambda: len(two.received) == 100_000 and one.received)
         assert two.received == [("one", str(number)) for number in range(100_000)]
         assert one.received == [("two", "back on the same link")]
-        assert one.links.frames_sent == 2  # A frame holds at most 65,535 messages.
+        assert one.links.sender.frames_sent == 2  # A frame holds at most 65,535 messages.
         assert one.links.missing == {}
         assert (one.up[0].is_outgoing, two.up[0].is_outgoing) == (True, False)
     assert len(one.down) == len(two.down) == 1
@@ -142,8 +143,8 @@ async def test_messages_of_one_iteration_are_batched_in_order() -> None:
 async def test_peer_that_stalls_during_a_shutdown_reads_the_announcement(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    monkeypatch.setattr(connections, "HEARTBEAT_INTERVAL_S", 3_600)
-    monkeypatch.setattr(connections, "HEARTBEATS_PER_REPORT", 1)
+    monkeypatch.setattr("nodekit.peers.link.HEARTBEAT_INTERVAL_S", 3_600)
+    monkeypatch.setattr("nodekit.peers.link.HEARTBEATS_PER_REPORT", 1)
     one, two = Peer("one"), Peer("two")
     async with pair(one, two):
         await wait_until(lambda: one.up and two.up and two.up[0].stream.has_echoed)
@@ -169,14 +170,14 @@ async def test_send_now_keeps_the_order_and_the_size_limits() -> None:
         one.links.send_now("two", [TextMessage("a"), TextMessage("b")])
         one.links.send("two", TextMessage("c"))
         one.links.send_now("two", [TextMessage("d")])
-        assert one.links.frames_sent == 2, "the queued message shares the second frame"
-        large = [TextMessage(letter * connections.FRAME_TARGET_BYTES) for letter in "ef"]
+        assert one.links.sender.frames_sent == 2, "the queued message shares the second frame"
+        large = [TextMessage(letter * FRAME_TARGET_BYTES) for letter in "ef"]
         one.links.send_now("two", large)
         await wait_until(lambda: len(two.received) == 6)
         assert [text[0] for _, text in two.received] == list("abcdef")
-        assert (one.links.frames_sent, one.links.messages_sent) == (4, 6)
+        assert (one.links.sender.frames_sent, one.links.sender.messages_sent) == (4, 6)
         one.links.send_now("three", [TextMessage("g"), TextMessage("h")])
-        assert one.links.dropped == 2
+        assert one.links.sender.dropped == 2
 
 
 async def test_large_message_is_delivered_and_oversized_one_dropped() -> None:
@@ -185,7 +186,7 @@ async def test_large_message_is_delivered_and_oversized_one_dropped() -> None:
         await wait_until(lambda: one.up)
         text = "x" * 5_000_000
         assert one.links.send("two", TextMessage(text))
-        assert not one.links.send("two", TextMessage("x" * connections.MAX_FRAME_BYTES))
+        assert not one.links.send("two", TextMessage("x" * MAX_FRAME_BYTES))
         assert one.links.send("two", TextMessage("after it"))
         await wait_until(lambda: len(two.received) == 2)
         assert two.received == [("one", text), ("one", "after it")]
@@ -262,14 +263,14 @@ async def test_incomplete_handshake_opens_no_link(
 ) -> None:
     one, two = Peer("one"), Peer("two")
     sender, receiver = (one, two) if is_from_initiator else (two, one)
-    encode = sender.links._encode_handshake
+    encode = sender.links._handshaker._encode
 
     def encode_without_report(proofs: LinkProofs) -> bytes:
         fields = msgspec.msgpack.decode(encode(proofs))
         del fields["directory"]
         return msgspec.msgpack.encode(fields)
 
-    monkeypatch.setattr(sender.links, "_encode_handshake", encode_without_report)
+    monkeypatch.setattr(sender.links._handshaker, "_encode", encode_without_report)
     async with pair(one, two):
         await wait_until(lambda: "missing required field `directory`" in caplog.text)
     assert not receiver.up
@@ -278,7 +279,7 @@ async def test_incomplete_handshake_opens_no_link(
 async def test_acceptor_with_wrong_secret_is_rejected(monkeypatch: pytest.MonkeyPatch) -> None:
     """The initiator must check the acceptor's proof, even if the acceptor checks nothing."""
     one, two = Peer("one"), Peer("two", secret=b"none")
-    verify = two.links._read_handshake
+    verify = two.links._handshaker._read
 
     def accept_any_proof(stream: FrameStream, proofs: LinkProofs) -> Handshake:
         monkeypatch.setattr("hmac.compare_digest", lambda *_: True)
@@ -287,7 +288,7 @@ async def test_acceptor_with_wrong_secret_is_rejected(monkeypatch: pytest.Monkey
         finally:
             monkeypatch.undo()
 
-    two.links._read_handshake = accept_any_proof  # type: ignore[method-assign]
+    two.links._handshaker._read = accept_any_proof  # type: ignore[method-assign]
     async with pair(one, two):
         await wait_until(lambda: "the cluster secrets differ" in one.links.missing["two"])
         assert not one.up
@@ -392,7 +393,7 @@ async def test_each_cause_has_one_grace_period_even_if_its_text_varies(
 async def test_node_reports_that_it_has_reached_itself(
     host: str, hint: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(connections, "HANDSHAKE_TIMEOUT_S", 60.0)
+    monkeypatch.setattr("nodekit.peers.handshake.HANDSHAKE_TIMEOUT_S", 60.0)
     async with Peer("one").serving() as one:
         one.links.connect({"two": one.url.replace("localhost", host)})
         await wait_until(lambda: one.rejections)
@@ -485,7 +486,7 @@ async def test_wrong_upgrade_protocol_gets_426(caplog: pytest.LogCaptureFixture)
 async def test_drained_applies_backpressure_and_reports_closure() -> None:
     one, two = Peer("one"), Peer("two")
     # Send more 1 MiB messages than the outbox can hold.
-    message_count = (connections.OUTBOX_BYTES >> 20) + 16
+    message_count = (OUTBOX_BYTES >> 20) + 16
     async with pair(one, two):
         await wait_until(lambda: one.up)
         for _ in range(message_count):

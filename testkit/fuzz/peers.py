@@ -23,9 +23,10 @@ from nodekit.lifecycle.lifecycle import Lifecycle
 from nodekit.peers import connections
 from nodekit.peers.clock_comparison import ClockReading
 from nodekit.peers.cluster_clock import ClusterClock, ClusterReading
-from nodekit.peers.connections import LINK_ERRORS, NONCE_HEADER, UPGRADE, PeerLinks
+from nodekit.peers.connections import LINK_ERRORS, PeerLinks
 from nodekit.peers.frames import MAX_HEAD_BYTES, FrameStream, OutgoingStream
-from nodekit.peers.handshake import Handshake, PeerReport, Rejection
+from nodekit.peers.handshake import NONCE_HEADER, UPGRADE, Handshake, PeerReport, Rejection
+from nodekit.peers.link import MAX_FRAME_BYTES
 from nodekit.peers.proofs import LinkProofs
 from testkit.fuzz.harness import (
     RAW,
@@ -176,7 +177,7 @@ async def _accept(links: Links) -> tuple[asyncio.Task[object], MemoryTransport, 
 
 async def _dial(links: Links) -> tuple[asyncio.Task[object], MemoryTransport, str]:
     """Start opening an outgoing link. Return the task, the transport and the peer's proof."""
-    stream = OutgoingStream(connections.MAX_FRAME_BYTES)
+    stream = OutgoingStream(MAX_FRAME_BYTES)
     transport = MemoryTransport(stream)
 
     async def open_stream(*_: object) -> OutgoingStream:

@@ -21,8 +21,9 @@ from mesi_cache.vendor.nodekit.config.cluster_secret import ClusterSecret
 from mesi_cache.vendor.nodekit.http.auth import Tokens, access_digests
 from mesi_cache.vendor.nodekit.lifecycle.lifecycle import Lifecycle
 from mesi_cache.vendor.nodekit.peers.cluster_clock import ClusterClock
-from mesi_cache.vendor.nodekit.peers.connections import Link, PeerLinks
+from mesi_cache.vendor.nodekit.peers.connections import PeerLinks
 from mesi_cache.vendor.nodekit.peers.handshake import Cause, LinkFailure
+from mesi_cache.vendor.nodekit.peers.link import Link
 
 if TYPE_CHECKING:
     from mesi_cache.node.node import NodeDriver

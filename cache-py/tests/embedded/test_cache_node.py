@@ -30,7 +30,7 @@ from mesi_cache import (
     VersionMismatch,
 )
 from mesi_cache.transport.wire import NewEpoch
-from mesi_cache.vendor.nodekit.peers.connections import Link
+from mesi_cache.vendor.nodekit.peers.link import Link
 from testkit.cluster import until
 
 

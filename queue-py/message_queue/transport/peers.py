@@ -23,7 +23,8 @@ from message_queue.vendor.nodekit.http.auth import Tokens, access_digests
 from message_queue.vendor.nodekit.http.errors import ApiError
 from message_queue.vendor.nodekit.lifecycle.lifecycle import Lifecycle
 from message_queue.vendor.nodekit.peers import connections
-from message_queue.vendor.nodekit.peers.handshake import LinkFailure
+from message_queue.vendor.nodekit.peers.handshake import UPGRADE, LinkFailure
+from message_queue.vendor.nodekit.peers.link import Link
 
 LINK_SERVICE, LINK_PATH = "message_queue", "/peer/link"
 
@@ -184,9 +185,9 @@ class PeerTransport[M]:
 
     def update_metrics(self, metrics: Metrics) -> None:
         """Copy the links' counters into `metrics`."""
-        metrics.peer_frames_sent = self._links.frames_sent
-        metrics.peer_messages_sent = self._links.messages_sent
-        metrics.peer_messages_dropped = self._links.dropped
+        metrics.peer_frames_sent = self._links.sender.frames_sent
+        metrics.peer_messages_sent = self._links.sender.messages_sent
+        metrics.peer_messages_dropped = self._links.sender.dropped
 
     # Managing peers
 
@@ -229,18 +230,18 @@ class PeerTransport[M]:
 
     async def accept(self, request: web.BaseRequest) -> web.StreamResponse:
         """Handle `GET /peer/link`."""
-        if self._secret is not None and request.headers.get("Upgrade") != connections.UPGRADE:
+        if self._secret is not None and request.headers.get("Upgrade") != UPGRADE:
             raise ApiError(403, "Cluster secret required")  # Reveal nothing else to a non-peer.
         return await self._links.accept(request)
 
-    def _handle_link_up(self, link: connections.Link[int, Hello, M]) -> None:
+    def _handle_link_up(self, link: Link[int, Hello, M]) -> None:
         if link.is_outgoing:
             self._on_up(link.hello)
         else:
             self._on_incoming(link.hello)
             self._on_responses_lost(link.key)
 
-    def _handle_link_down(self, link: connections.Link[int, Hello, M]) -> None:
+    def _handle_link_down(self, link: Link[int, Hello, M]) -> None:
         if link.is_outgoing:
             self._on_down(link.key)
         else:

@@ -39,7 +39,14 @@ from secure_store.vendor.nodekit.http.errors import ApiError
 from secure_store.vendor.nodekit.lifecycle.lifecycle import Lifecycle
 from secure_store.vendor.nodekit.peers import connections
 from secure_store.vendor.nodekit.peers.cluster_clock import ClusterClock
-from secure_store.vendor.nodekit.peers.handshake import SELF_CONNECTION, classify
+from secure_store.vendor.nodekit.peers.handshake import (
+    SELF_CONNECTION,
+    UPGRADE,
+    HandshakeError,
+    UpgradeError,
+    classify,
+)
+from secure_store.vendor.nodekit.peers.link import Link
 from secure_store.vendor.nodekit.peers.resolver import new_session
 
 log = logging.getLogger(__name__)
@@ -96,7 +103,7 @@ class _ErrorBody(msgspec.Struct):
 
 
 WireMessage = Message | AuditCheckpoint
-type _Link = connections.Link[str | None, _Incarnation, WireMessage | _Closing]
+type _Link = Link[str | None, _Incarnation, WireMessage | _Closing]
 
 
 @dataclass(slots=True)
@@ -240,7 +247,7 @@ class ReplicationLinks:
                 error.details["detail"] = self._certificate_errors[host]
             raise error
         self._certificate_errors.pop(host, None)
-        is_upgraded = not self._is_stopped and request.headers.get("Upgrade") == connections.UPGRADE
+        is_upgraded = not self._is_stopped and request.headers.get("Upgrade") == UPGRADE
         try:
             return await self._links.accept(request)
         finally:
@@ -389,13 +396,11 @@ def describe_connection_error(e: Exception) -> str:
     The result follows "cannot reach <URL>:" in the audit log, so it keeps its released wording.
     """
     match e:
-        case connections.UpgradeError(status="403"):
+        case UpgradeError(status="403"):
             return ""
-        case connections.UpgradeError():
+        case UpgradeError():
             return f"no node of this store answers there (HTTP {e.status})"
-        case connections.HandshakeError() if (
-            classify(e, LinkRejection).cause is LinkRejection.SELF_CONNECTION
-        ):
+        case HandshakeError() if classify(e, LinkRejection).cause is LinkRejection.SELF_CONNECTION:
             return "that is this node itself (--replica, or --advertise_url on the other one)"
         case ssl.SSLCertVerificationError():
             return f"its certificate is refused here: {e.verify_message} (--peer_cert)"

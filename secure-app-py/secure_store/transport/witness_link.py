@@ -17,6 +17,8 @@ from secure_store.transport.link import describe_connection_error
 from secure_store.transport.tls import Tls
 from secure_store.vendor.nodekit.lifecycle.lifecycle import Lifecycle
 from secure_store.vendor.nodekit.peers import connections
+from secure_store.vendor.nodekit.peers.handshake import UpgradeError
+from secure_store.vendor.nodekit.peers.link import Link
 
 WITNESS_PATH = "/witness/stream"
 WITNESS_SERVICE = "secure-store-witness"
@@ -30,7 +32,7 @@ class _Endpoint(msgspec.Struct, frozen=True):
 
 
 WitnessMessage = WitnessRequest | Verdict
-type WitnessConnection = connections.Link[str | None, _Endpoint, WitnessMessage]
+type WitnessConnection = Link[str | None, _Endpoint, WitnessMessage]
 
 
 def create_links(
@@ -120,7 +122,7 @@ class WitnessLink:
             self.failure = (
                 f"its certificate is not trusted: {error.verify_message} (--witness_cert)"
             )
-        elif isinstance(error, connections.UpgradeError) and error.status != "403":
+        elif isinstance(error, UpgradeError) and error.status != "403":
             self.failure = f"the server there is not a witness (HTTP {error.status})"
         else:
             self.failure = describe_connection_error(error) or (

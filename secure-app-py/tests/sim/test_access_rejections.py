@@ -19,7 +19,7 @@ from secure_store.transport.link import PEER_PATH
 from secure_store.transport.witness_link import WITNESS_PATH
 from secure_store.vault.fields import MAX_TOKEN_METADATA_BYTES
 from secure_store.vault.routes import ROUTES as VAULT_ROUTES
-from secure_store.vendor.nodekit.peers.connections import UPGRADE
+from secure_store.vendor.nodekit.peers.handshake import UPGRADE
 from store_support.jwt_issuer import ROLE, signer
 from store_support.simulated_issuer import enable_mount, log_in
 from store_support.simulated_pair import ADMIN_TOKEN, Reply, SimulatedPair, simulated

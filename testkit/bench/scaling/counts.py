@@ -68,7 +68,7 @@ class _Meter:
             def count_batch(link: Any, batch: list[Any]) -> None:
                 self.everything["messages"] += len(batch)
                 if messages := [item for item in batch if type(item).__name__ not in _HEARTBEATS]:
-                    size = len(links.encode_all(messages))
+                    size = len(links.sender.encode_all(messages))
                     self.operations.update(messages=len(messages), frames=1, bytes=size)
                 on_batch(link, batch)
 

@@ -12,7 +12,9 @@ from collections.abc import Awaitable, Callable
 import msgspec
 
 from lock_manager.config import Config
-from lock_manager.vendor.nodekit.peers.connections import Link, PeerLinks, UpgradeError
+from lock_manager.vendor.nodekit.peers.connections import PeerLinks
+from lock_manager.vendor.nodekit.peers.handshake import UpgradeError
+from lock_manager.vendor.nodekit.peers.link import Link
 from lock_manager.vendor.nodekit.system.tasks import BackgroundTasks
 
 log = logging.getLogger(__name__)

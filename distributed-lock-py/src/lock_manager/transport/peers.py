@@ -21,8 +21,9 @@ from lock_manager.vendor.nodekit.config.cluster_secret import ClusterSecret
 from lock_manager.vendor.nodekit.http.auth import Tokens, access_digests
 from lock_manager.vendor.nodekit.http.errors import ApiError
 from lock_manager.vendor.nodekit.lifecycle.lifecycle import Lifecycle
-from lock_manager.vendor.nodekit.peers.connections import UPGRADE, Link, PeerLinks
-from lock_manager.vendor.nodekit.peers.handshake import LinkFailure
+from lock_manager.vendor.nodekit.peers.connections import PeerLinks
+from lock_manager.vendor.nodekit.peers.handshake import UPGRADE, LinkFailure
+from lock_manager.vendor.nodekit.peers.link import Link
 from lock_manager.vendor.nodekit.system.polling import next_poll_s
 
 log = logging.getLogger(__name__)
@@ -192,9 +193,9 @@ class PeerTransport:
         """Return the metrics of the links, by name."""
         return {
             "peers_connected": len(self._links.outgoing),
-            "peer_frames_sent": self._links.frames_sent,
-            "peer_messages_sent": self._links.messages_sent,
-            "peer_messages_dropped": self._links.dropped,
+            "peer_frames_sent": self._links.sender.frames_sent,
+            "peer_messages_sent": self._links.sender.messages_sent,
+            "peer_messages_dropped": self._links.sender.dropped,
         }
 
     async def stop(self) -> None:

@@ -17,6 +17,7 @@ from message_queue.vendor.nodekit.http.application import Api
 from message_queue.vendor.nodekit.http.routes import Route
 from message_queue.vendor.nodekit.http.server import HttpServer
 from message_queue.vendor.nodekit.peers import connections
+from message_queue.vendor.nodekit.peers.link import OUTBOX_BYTES
 from testkit.cluster import free_port, waiting
 
 
@@ -246,7 +247,7 @@ async def test_outbox_is_bounded_and_ordered_when_peer_stalls() -> None:
         [incoming] = b.links._links.incoming.values()
         assert incoming.stream.transport is not None
         incoming.stream.transport.pause_reading()
-        payload, sent = bytes(connections.OUTBOX_BYTES // 8), 0
+        payload, sent = bytes(OUTBOX_BYTES // 8), 0
         while a.links.send(1, ConsumerLeases(sent, 64, payload)):
             sent += 1
             await asyncio.sleep(0)  # Let the event loop write what it can.

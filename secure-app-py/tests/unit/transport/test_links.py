@@ -27,7 +27,6 @@ from secure_store.vendor.nodekit.deployment import certificates
 from secure_store.vendor.nodekit.http.application import Api
 from secure_store.vendor.nodekit.http.routes import Route
 from secure_store.vendor.nodekit.http.server import HttpServer
-from secure_store.vendor.nodekit.peers import connections
 from secure_store.vendor.nodekit.system.process import bind
 from testkit.cluster import Reservation
 
@@ -203,7 +202,7 @@ async def test_client_that_rejects_certificate_is_not_taken_for_node(certs: Path
 
 
 async def test_link_closes_instead_of_dropping_message(certs, monkeypatch) -> None:
-    monkeypatch.setattr(connections, "OUTBOX_BYTES", 1000)
+    monkeypatch.setattr("secure_store.vendor.nodekit.peers.link.OUTBOX_BYTES", 1000)
     async with Endpoint(certs, "a") as primary, Endpoint(certs, "a") as replica:
         await primary.connect(replica)
         for message in (Ping(), SnapshotRows((bytes(1000),)), Ping()):
