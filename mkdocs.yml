@@ -153,7 +153,6 @@ nav:
       - pytest fixtures: reference/fixtures.md
       - Glossary: docs/glossary.md
       - Changelog: CHANGELOG.md
-      - Rare changes in 0.8.0: docs/changes-in-0.8.0.md
       - Security policy: SECURITY.md
   - Course:
       - The tour: docs/tour.md

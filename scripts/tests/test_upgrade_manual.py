@@ -1,4 +1,4 @@
-"""The commands of docs/upgrading.md, and those with which the changelog installs each release."""
+"""The commands of docs/upgrading.md, and the one with which the changelog installs a release."""
 
 import shlex
 import subprocess
@@ -13,7 +13,7 @@ from scripts.tests.sandbox import ROOT
 from scripts.tests.test_data_directories import run_tool
 from testkit.cluster import until
 from testkit.fixtures.services import LAYOUTS
-from testkit.releases import LAST_VERSION, RELEASES
+from testkit.releases import LAST_RELEASE, LAST_VERSION, RELEASES
 
 pytestmark = pytest.mark.full
 
@@ -62,9 +62,10 @@ def test_upgrade_installs_each_service_with_its_requirements():
 
 @pytest.mark.skipif(sys.platform == "win32", reason="the commands are pasted into bash")
 @pytest.mark.parametrize("version", RELEASES)
-def test_changelog_installs_release(version, tmp_path):
+def test_rollback_commands_install_each_release(version, tmp_path):
     main_file_of("queue", version)  # This skips the test if the git history is missing.
-    checkout, install = shell_lines("CHANGELOG.md", version)
+    checkout, install = shell_lines("docs/upgrading.md", "Roll back")
+    checkout = checkout.replace(LAST_RELEASE, RELEASES[version]).replace(LAST_VERSION, version)
     clone = f"git clone --quiet --shared --no-checkout {shlex.quote(str(ROOT))} clone && cd clone"
     script = f"{clone} && {checkout} && pwd"
     output = subprocess.check_output(["bash", "-c", script], cwd=tmp_path, text=True)
@@ -72,12 +73,5 @@ def test_changelog_installs_release(version, tmp_path):
     assert check_installation(install, source, tmp_path / "site") == f"message_queue-{version}"
 
 
-def test_rollback_installs_the_last_release():
-    """`test_changelog_installs_release` runs these commands."""
-    commands = shell_lines("docs/upgrading.md", "Roll back")
-    assert commands == shell_lines("CHANGELOG.md", LAST_VERSION)
-
-
-def test_changelog_installs_all_versions_alike():
-    commands = {line for line in shell_lines("CHANGELOG.md") if not line.startswith("git ")}
-    assert commands == {"pip install -r queue-py/requirements.txt ./queue-py"}
+def test_changelog_installs_like_the_manual():
+    assert set(shell_lines("CHANGELOG.md")) <= set(shell_lines("docs/upgrading.md"))

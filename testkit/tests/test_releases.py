@@ -24,14 +24,6 @@ def test_upgrades_start_from_the_release_before_the_current_changes():
     assert SECTIONS[1] == LAST_VERSION, "add the release to testkit/releases.py"
 
 
-def test_changelog_installs_each_release_from_its_commit():
-    """The newest section has no such command, because its last commit is not known yet."""
-    sections = re.split(r"^## \S+", CHANGELOG, flags=re.MULTILINE)[2:]
-    commands = {
-        version: re.findall(r"^git worktree add .*", section, re.MULTILINE)
-        for version, section in zip(SECTIONS[1:], sections, strict=True)
-    }
-    assert commands == {
-        version: [f"git worktree add ../release-{version} {commit} && cd ../release-{version}"]
-        for version, commit in RELEASES.items()
-    }
+def test_manual_lists_the_commit_of_each_release():
+    page = (ROOT / "docs/upgrading.md").read_text("utf-8")
+    assert dict(re.findall(r"^\| ([\d.]+) \| ([0-9a-f]+) \|", page, re.MULTILINE)) == RELEASES
