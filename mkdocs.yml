@@ -171,7 +171,6 @@ nav:
   - Evidence:
       - Speed: docs/speed.md
       - Measured outages: docs/outages.md
-      - Benchmark reference: docs/benchmark-reference.md
       - What has been tested: docs/tested.md
       - ASVS checklist: secure-app-py/docs/asvs.md
   - Development:

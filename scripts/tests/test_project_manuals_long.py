@@ -90,7 +90,7 @@ def test_benchmark_harness(checkout):
 
 
 def test_wide_benchmark(checkout):
-    (line,) = shell_lines("docs/benchmark-reference.md", "Find operations that scale badly")
+    (line,) = shell_lines("docs/speed.md", "Find operations that scale badly")
     assert "| queue.publish-to-one | http | count 50 |" in checkout.shell(line)
     assert "| lock.status |" in checkout.shell('make bench SERVICE=wide ARGS="lock.status"')
 

@@ -1,6 +1,6 @@
 """Load generation at a fixed rate, to see whether a service stays level over time.
 
-docs/benchmark-reference.md explains why memory and disk use grow at first, even without a leak.
+docs/sizing.md explains why memory and disk use grow at first, even without a leak.
 """
 
 import asyncio

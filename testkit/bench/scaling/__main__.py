@@ -1,8 +1,9 @@
 """Show how the cost of the queue and the cache depends on the number of nodes.
 
 `counts` counts traffic and syncs in the simulation. `cpu` measures real processes, on Linux.
-Values have 256 bytes, and there are 64 callers for each node. docs/benchmark-reference.md describes
-the method of `counts`, and docs/sizing.md interprets the results.
+Values have 256 bytes, and there are 64 callers for each node. The columns for writes exclude
+heartbeats. Work takes no time in the simulation, so real batches have other sizes. docs/sizing.md
+interprets the results.
 
 In the `cpu` table, the figures in parentheses exclude the idle cost. "New clients" shows the first
 three writes of each caller, and the other columns use open connections. The row with several
@@ -18,10 +19,8 @@ import signal
 from collections import Counter
 from collections.abc import Iterator, Sequence
 from contextlib import AsyncExitStack
-from pathlib import Path
 from typing import Final
 
-from testkit.bench.page import END_MARKER, PageTable
 from testkit.bench.report import (
     NO_VALUE,
     describe_machine,
@@ -107,7 +106,7 @@ def _name_layout(cluster_count: int, size: int) -> str:
 
 
 def main(argv: Sequence[str] | None = None) -> None:
-    """Print one table, and store it if requested."""
+    """Print one table."""
     all_sizes = range(MIN_NODES, MAX_NODES + 1)
     parser = argparse.ArgumentParser(prog="python -m testkit.bench.scaling", description=__doc__)
     parser.add_argument("table", choices=SIZES)
@@ -116,18 +115,11 @@ def main(argv: Sequence[str] | None = None) -> None:
         "--nodes", nargs="+", type=int, choices=all_sizes, metavar="N", help="the cluster sizes"
     )
     parser.add_argument("--seconds", type=float, default=2, help="duration of a CPU measurement")
-    parser.add_argument("--update", type=Path, metavar="PAGE", help="rewrite the rows in PAGE")
     arguments = parser.parse_args(argv)
     name, sizes = arguments.table, arguments.nodes or SIZES[arguments.table]
     if name == "cpu" and not HAS_PROC:
         parser.error("cpu reads /proc, so it runs only on Linux")
     columns = ("Service", "Nodes", *COLUMNS[name])
-    layouts = [*map(str, all_sizes), *(_name_layout(n, MIN_NODES) for n in range(2, MAX_NODES))]
-    keys = [(service, layout) for service in NAMES for layout in layouts]
-    table = PageTable(arguments.update, name, columns, keys) if arguments.update else None
-    if table and not table.exists():
-        parser.error(f"{table.path} has no such table: add {table.marker} and {END_MARKER}")
-
     caption = describe_machine(0) if name == "cpu" else COUNTS_CAPTION
     print(caption, format_header(columns), sep="\n\n")
     for service in arguments.services:
@@ -137,8 +129,6 @@ def main(argv: Sequence[str] | None = None) -> None:
             else count_rows(service, sizes)
         ):
             print(format_row(row), flush=True)
-            if table:
-                table.store(caption, row)
 
 
 if __name__ == "__main__":

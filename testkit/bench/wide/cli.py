@@ -10,7 +10,7 @@ four axes:
 
 The excess is the cost at the larger quantity, divided by what the row's job needs. Bold figures
 exceed that need beyond the noise. The exit code is 1 if a call has failed.
-docs/benchmark-reference.md explains the figures.
+docs/speed.md explains the figures.
 """
 
 import argparse
