@@ -126,7 +126,7 @@ nav:
   - Reference:
       - Limits: docs/limits.md
       - Clients: docs/client-reference.md
-      - Nodes and their logs: docs/node-reference.md
+      - Nodes: docs/node-reference.md
       - Lock manager:
           - Python API: reference/lock/python.md
           - HTTP API: reference/lock/http.md
@@ -167,7 +167,6 @@ nav:
           - "Lab 4: Ring and quorums": testkit/labs/handouts/ring.md
           - "Lab 5: MESI": testkit/labs/handouts/mesi.md
           - "Lab 6: Access": testkit/labs/handouts/access.md
-      - Course reference: docs/course-reference.md
   - Evidence:
       - Speed: docs/speed.md
       - Measured outages: docs/outages.md

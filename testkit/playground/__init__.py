@@ -5,5 +5,5 @@ removes one. storage.js stores the steps in the browser. server.py receives them
 plays them on the service's scenario runner. Each service lists its steps in
 tests/scenarios/controls*.py, as described in protocol.py.
 
-docs/course-reference.md describes the controls and the limits.
+docs/classroom.md describes the controls and the limits.
 """

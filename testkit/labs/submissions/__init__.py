@@ -7,7 +7,7 @@ submitted code still runs with the lecturer's permissions, and inside the grader
 `selection.py` chooses the lab's files among them, and `runner.py` runs the grader. `results.py`
 writes the table.
 
-docs/course-reference.md states the rules that lecturers rely on.
+docs/labs.md states the rules that lecturers rely on.
 """
 
 from testkit.labs.submissions.entries import SubmissionError
