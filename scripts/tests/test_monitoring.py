@@ -92,8 +92,8 @@ def test_every_alert_has_a_severity_a_runbook_section_and_a_test() -> None:
 
 @pytest.mark.cluster
 def test_health_commands_of_the_manual(tmp_path: Path) -> None:
-    (status,) = shell_lines("deploy/runbook.md", "Runbook")
-    (members,) = shell_lines("deploy/monitoring.md", "Health of the lock manager")
+    (status,) = shell_lines("deploy/monitoring.md", "Check health")
+    (members,) = shell_lines("docs/members.md", "List the members")
     with closing(LiveCluster(LAYOUTS["lock"], tmp_path)) as cluster:
         cluster.begin()
 

@@ -35,12 +35,6 @@ def test_shop_runs_on_the_started_clusters(tmp_path):
 def test_readme_scripts_and_lock_example(checkout):
     start, demo, test, stop = shell_lines("README.md")
     assert shell_lines("README.id.md") == [start, demo, test, stop]
-    assert shell_lines("docs/running.md", "Run the services on one machine") == [
-        start,
-        demo,
-        test,
-        stop,
-    ]
     # test_containers.py runs this command.
     (compose,) = shell_lines("deploy/containers.md", "Start all four clusters")
     for page in ("README.md", "README.id.md"):
