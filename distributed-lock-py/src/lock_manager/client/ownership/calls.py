@@ -7,7 +7,7 @@ from contextvars import ContextVar
 from lock_manager.client.ownership.callers import Caller
 from lock_manager.client.ownership.holds import AnyHold
 
-_calls: ContextVar[frozendict[object, AnyHold | None]] = ContextVar("calls", default=frozendict())
+_calls: ContextVar[dict[object, AnyHold | None]] = ContextVar("calls")  # Never modified.
 
 
 @contextmanager
@@ -15,7 +15,7 @@ def running_call(lock: object, hold: AnyHold | None) -> Iterator[None]:
     """Mark a call of a function that `lock` decorates, or one step of such a generator."""
     if hold is not None:  # Another thread of a named owner may have released it already.
         hold.pass_to(Caller(hold.owner.name))
-    token = _calls.set(_calls.get() | {lock: hold})
+    token = _calls.set(_calls.get({}) | {lock: hold})
     try:
         yield
     finally:
@@ -25,5 +25,5 @@ def running_call(lock: object, hold: AnyHold | None) -> Iterator[None]:
 
 def find_call(lock: object) -> AnyHold | None:
     """Return the hold of the innermost running call that `lock` decorates, if there is one."""
-    hold = _calls.get().get(lock)
+    hold = _calls.get({}).get(lock)
     return hold if hold is not None and hold.is_active else None
