@@ -4,16 +4,10 @@ from collections.abc import Callable, Sequence
 
 from secure_store.core.access.lineage import role_names
 from secure_store.core.access.policy import Effect, PolicySet, Verb, find_effective_rule
+from secure_store.core.access.token_changes import PutToken
 from secure_store.core.access.tokens import Principal
-from secure_store.core.keyspace.changes import (
-    Change,
-    Destroy,
-    MarkDeleted,
-    PutPolicy,
-    PutToken,
-    PutValue,
-)
-from secure_store.core.keyspace.internal_keys import INTERNAL_PREFIX
+from secure_store.core.internal_keys import INTERNAL_PREFIX
+from secure_store.core.keyspace.changes import Change, Destroy, MarkDeleted, PutPolicy, PutValue
 from secure_store.core.replication.messages import Ack, Message, Records
 
 

@@ -6,8 +6,8 @@ Valid tokens are cached until the next change to any token.
 import hmac
 
 from secure_store.core.access.lineage import RoleSets, read_static_ids
+from secure_store.core.access.token_changes import PutToken
 from secure_store.core.access.tokens import Principal, StaticTokens, plain_hash, token_hash
-from secure_store.core.keyspace.changes import PutToken
 from secure_store.core.keyspace.idempotency import ScopeHasher
 from secure_store.core.replication.pair import PairState
 from secure_store.storage.static_access import AccessFiles

@@ -20,8 +20,8 @@ import msgspec
 
 from secure_store.api.events import Subscriber
 from secure_store.api.service import Service
+from secure_store.core.internal_keys import INTERNAL_PREFIX
 from secure_store.core.keyspace.changes import Change, Destroy, MarkDeleted, PutPolicy, PutValue
-from secure_store.core.keyspace.internal_keys import INTERNAL_PREFIX
 from secure_store.transport.peer_proxy import PeerProxy
 from secure_store.vendor.nodekit.system.tasks import start_restarting
 

@@ -26,9 +26,9 @@ from secure_store.node.outcome import Outcome
 from secure_store.node.write_gate import WriteGate
 from secure_store.storage.audit.audit_log import AuditLog
 from secure_store.storage.data_dir import mark_original
-from secure_store.storage.integrity.damage import is_damage_error
+from secure_store.storage.database.damage import is_damage_error
+from secure_store.storage.database.row_index import RowIndex
 from secure_store.storage.integrity.rescue import OpenFiles
-from secure_store.storage.integrity.row_index import RowIndex
 from secure_store.storage.integrity.scan import Scan, is_unreadable
 from secure_store.storage.keyring import Keyring
 from secure_store.vendor.nodekit.lifecycle.disk.condition import DiskReport

@@ -60,9 +60,9 @@ from secure_store.core.replication.pair import BATCH_BYTES, BATCH_RECORDS, PairS
 from secure_store.core.replication.records import Position, Record
 from secure_store.core.replication.safety import SafetyMonitor
 from secure_store.node.pending import PendingRequests
+from secure_store.storage.database.damage import DATABASE_ERRORS, is_damage_error
 from secure_store.storage.database.database import Database
 from secure_store.storage.database.state_tables import DecidedRecord
-from secure_store.storage.integrity.damage import DATABASE_ERRORS, is_damage_error
 from secure_store.storage.view import StoreView
 from secure_store.storage.writer.writer import Writer
 from secure_store.transport.link import AuditCheckpoint, ReplicationLinks

@@ -20,12 +20,8 @@ from secure_store.api.service import (
     PromotionRejectedError,
 )
 from secure_store.core.access.limiter import AuthFailureLimiter
-from secure_store.core.keyspace.changes import (
-    Change,
-    PutPolicy,
-    PutToken,
-    RevokeToken,
-)
+from secure_store.core.access.token_changes import PutToken, RevokeToken
+from secure_store.core.keyspace.changes import Change, PutPolicy
 from secure_store.core.keyspace.cluster_clock import ConservativeClock
 from secure_store.core.replication.effects import (
     Effects,

@@ -35,17 +35,17 @@ import msgspec
 
 from secure_store.config import ConfigError
 from secure_store.core.audit import AuditWatermark
+from secure_store.core.internal_keys import FIRST_VALID_KEY
 from secure_store.core.keyspace.changes import Destroy
-from secure_store.core.keyspace.internal_keys import FIRST_VALID_KEY
 from secure_store.core.keyspace.kv import CorruptDataError
 from secure_store.core.replication.effects import DurableState
 from secure_store.core.replication.messages import Role
 from secure_store.storage import unused_chunks
 from secure_store.storage.audit.audit_files import read_tail
 from secure_store.storage.data_dir import RESTORE_TEMP_DIR, Identity
+from secure_store.storage.database.damage import DATABASE_ERRORS, is_damage_error
 from secure_store.storage.database.database import Database
 from secure_store.storage.database.state_tables import DecidedRecord
-from secure_store.storage.integrity.damage import DATABASE_ERRORS, is_damage_error
 from secure_store.storage.integrity.salvage import salvage
 from secure_store.storage.keyring import Keyring
 from secure_store.storage.legacy.response_cleanup import ResponseCleanup

@@ -7,8 +7,8 @@ it meets a peer with a tokens file, before it receives any data.
 
 from contextlib import suppress
 
+from secure_store.storage.database.damage import DATABASE_ERRORS
 from secure_store.storage.database.database import Database
-from secure_store.storage.integrity.damage import DATABASE_ERRORS
 from secure_store.storage.legacy.token_traces import has_traces_of_tokens_file
 
 _ROW = "secured"

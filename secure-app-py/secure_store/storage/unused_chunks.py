@@ -2,7 +2,7 @@
 
 import msgspec
 
-from secure_store.core.keyspace.internal_keys import UPLOADS_PREFIX
+from secure_store.core.internal_keys import UPLOADS_PREFIX
 from secure_store.core.keyspace.large_values import (
     UPLOADING,
     chunks_prefix,

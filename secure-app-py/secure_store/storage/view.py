@@ -16,6 +16,7 @@ from collections.abc import Iterator
 from itertools import takewhile
 
 from secure_store.core.access.policy import PolicySet, Rule
+from secure_store.core.internal_keys import FIRST_VALID_KEY
 from secure_store.core.keyspace import kv
 from secure_store.core.keyspace.changes import (
     AuditInfo,
@@ -28,7 +29,6 @@ from secure_store.core.keyspace.changes import (
     decode_changes,
 )
 from secure_store.core.keyspace.idempotency import MAX_CACHED_RESPONSES
-from secure_store.core.keyspace.internal_keys import FIRST_VALID_KEY
 from secure_store.core.keyspace.kv import KeyState
 from secure_store.core.keyspace.plan import CachedResponse
 from secure_store.core.replication.records import Position

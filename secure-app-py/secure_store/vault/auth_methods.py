@@ -12,7 +12,7 @@ from secure_store.api.jwt_login import registry
 from secure_store.api.pipeline import access
 from secure_store.api.pipeline.request import RequestContext, Response
 from secure_store.core.access.policy import MAX_KEY_BYTES, contains_path
-from secure_store.core.keyspace.internal_keys import APPROLES_PREFIX
+from secure_store.core.internal_keys import APPROLES_PREFIX
 from secure_store.vault.dialect import (
     NO_CONTENT,
     envelope,

@@ -21,7 +21,7 @@ from secure_store.api.pipeline import access
 from secure_store.api.pipeline.request import RequestContext, Response, encode_json
 from secure_store.api.schemas import read_json, validate_key
 from secure_store.core.access.policy import Verb, contains_path, has_irregular_segment
-from secure_store.core.keyspace.internal_keys import MOUNTS_KEY
+from secure_store.core.internal_keys import MOUNTS_KEY
 from secure_store.core.keyspace.plan import SetOp
 from secure_store.vault.auth_methods import visible_methods
 from secure_store.vault.dialect import NO_CONTENT, envelope, plugin_fields

@@ -13,9 +13,9 @@ from secure_store.api.keys.operations import not_found
 from secure_store.api.pipeline import access
 from secure_store.api.pipeline.request import RequestContext, Response
 from secure_store.api.schemas import MAX_TTL_MS, TokenName
+from secure_store.core.access.token_changes import PutToken
 from secure_store.core.access.token_quotas import JWT_PREFIX, LOGIN_PREFIXES
 from secure_store.core.access.tokens import Principal, is_usable
-from secure_store.core.keyspace.changes import PutToken
 from secure_store.vault.dialect import (
     Duration,
     NameList,

@@ -14,7 +14,7 @@ import pytest
 
 from secure_store.cli.common import NodeOptions
 from secure_store.client import SecureClient, Trust
-from secure_store.core.keyspace.internal_keys import INTERNAL_PREFIX
+from secure_store.core.internal_keys import INTERNAL_PREFIX
 from secure_store.storage.database.database import Database
 from secure_store.vault.terraform import MAX_STATE_BYTES
 from store_support.cluster import DEADLINE_S, make_pair, run_command

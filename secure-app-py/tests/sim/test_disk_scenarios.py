@@ -16,10 +16,11 @@ from unittest import mock
 import pytest
 
 from secure_store.node import disk_monitor, engine
-from secure_store.storage.database import connection, space_upkeep
+from secure_store.storage.database import connection
 from secure_store.storage.database.database import Database
 from secure_store.storage.integrity import repair
 from secure_store.storage.keyring import Keyring, read_master_key
+from secure_store.storage.writer import space_upkeep
 from secure_store.transport.link import ReplicationLinks
 from store_support.cluster import run_command
 from store_support.simulated_host import Host

@@ -14,7 +14,7 @@ import pytest
 
 from secure_store.node import disk_monitor
 from secure_store.storage import data_dir
-from secure_store.storage.database import space_upkeep
+from secure_store.storage.writer import space_upkeep
 from store_support.simulated_host import Host
 from store_support.simulated_pair import FROM_PRIMARY, Reply, SimulatedPair, simulate, simulated
 from testkit.damage import sample_matrix

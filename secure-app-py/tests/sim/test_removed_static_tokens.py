@@ -8,7 +8,7 @@ from unittest import mock
 import pytest
 
 from secure_store.core.access.lineage import Adoption, read_static_ids, static_name
-from secure_store.core.keyspace.changes import PutToken
+from secure_store.core.access.token_changes import PutToken
 from store_support.simulated_host import Host
 from store_support.simulated_pair import ADMIN_TOKEN, Reply, SimulatedPair, simulated
 

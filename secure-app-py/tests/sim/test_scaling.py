@@ -8,7 +8,7 @@ from random import Random
 import pytest
 
 from secure_store.node import engine
-from secure_store.storage.database import space_upkeep
+from secure_store.storage.writer import space_upkeep
 from store_support.simulated_host import Host
 from store_support.simulated_pair import SimulatedPair, simulate, simulated
 from testkit.sim.work import DATA_FACTOR, Work, check_scaling, count_work

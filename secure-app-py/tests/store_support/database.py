@@ -3,13 +3,13 @@
 from pathlib import Path
 
 from secure_store.core.access.policy import Rule
+from secure_store.core.access.token_changes import PutToken
 from secure_store.core.access.tokens import TokenSet
 from secure_store.core.keyspace.changes import (
     Destroy,
     Genesis,
     MarkDeleted,
     PutPolicy,
-    PutToken,
     PutValue,
     encode_changes,
 )

@@ -25,7 +25,7 @@ from random import Random
 from unittest import mock
 
 from secure_store.node.audit_outbox import REPLACED_DETAIL
-from secure_store.storage.database import space_upkeep
+from secure_store.storage.writer import space_upkeep
 from store_support.liveness import StoreLiveness
 from store_support.node_workload import Workload
 from store_support.simulated_host import Host

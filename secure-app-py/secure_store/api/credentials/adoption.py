@@ -25,7 +25,7 @@ from secure_store.api.reference.responses import TokensAdopted
 from secure_store.api.schemas import AdoptBody, read_json
 from secure_store.api.service import Service
 from secure_store.core.access.lineage import FILE_PREFIX, Adoption, role_names
-from secure_store.core.keyspace.changes import PutToken
+from secure_store.core.access.token_changes import PutToken
 from secure_store.core.keyspace.plan import AdoptOp, CheckOp, DestroyOp, Op, SetOp
 from secure_store.vendor.nodekit.http.errors import ApiError
 

@@ -40,7 +40,7 @@ from secure_store.core.access.lineage import role_names
 from secure_store.core.access.policy import check_role_name
 from secure_store.core.access.token_quotas import APPROLE_PREFIX
 from secure_store.core.access.tokens import inherited_principal
-from secure_store.core.keyspace.internal_keys import (
+from secure_store.core.internal_keys import (
     APPROLES_PREFIX,
     ROLE_IDS_PREFIX,
     SECRET_IDS_PREFIX,

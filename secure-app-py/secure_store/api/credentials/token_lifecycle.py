@@ -22,8 +22,8 @@ from secure_store.api.pipeline.request import RequestContext
 from secure_store.api.schemas import validate
 from secure_store.core.access.lineage import with_static_ids
 from secure_store.core.access.policy import Effect, check_role_name, find_effective_rule
+from secure_store.core.access.token_changes import PutToken
 from secure_store.core.access.tokens import TOKEN_PREFIX
-from secure_store.core.keyspace.changes import PutToken
 from secure_store.core.keyspace.plan import AddOp, Op, OperationFailedError, RenewOp, RevokeOp
 from secure_store.vendor.nodekit.http.errors import ApiError, Headers
 from secure_store.vendor.nodekit.observability.request_log import log_limit

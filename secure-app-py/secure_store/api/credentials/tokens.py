@@ -33,8 +33,8 @@ from secure_store.api.schemas import (
 from secure_store.api.service import Service
 from secure_store.core.access.lineage import FILE_PREFIX, role_names
 from secure_store.core.access.policy import VERBS, Effect
+from secure_store.core.access.token_changes import PutToken
 from secure_store.core.access.tokens import TOKEN_PREFIX
-from secure_store.core.keyspace.changes import PutToken
 from secure_store.core.keyspace.plan import OperationFailedError, RevokeOp
 from secure_store.vendor.nodekit.http.errors import ApiError
 from secure_store.vendor.nodekit.http.json_body import convert_query

@@ -13,7 +13,7 @@ from secure_store.api.credentials.token_lifecycle import Ceilings
 from secure_store.api.jwt_login.keys import PublicKey
 from secure_store.core.access.claims import BoundClaims, as_list
 from secure_store.core.access.token_quotas import JWT_PREFIX
-from secure_store.core.keyspace.internal_keys import JWT_MOUNTS_PREFIX, JWT_ROLES_PREFIX
+from secure_store.core.internal_keys import JWT_MOUNTS_PREFIX, JWT_ROLES_PREFIX
 from secure_store.vendor.nodekit.client.redaction import Redacted
 from secure_store.vendor.nodekit.http.errors import ApiError
 

@@ -25,7 +25,7 @@ from secure_store.api.pipeline.request import RequestContext, encode_json
 from secure_store.api.schemas import validate_key
 from secure_store.api.service import Service
 from secure_store.core.access.policy import contains_path, has_irregular_segment
-from secure_store.core.keyspace.internal_keys import JWT_MOUNTS_PREFIX
+from secure_store.core.internal_keys import JWT_MOUNTS_PREFIX
 from secure_store.core.keyspace.plan import CheckOp, DestroyOp, Op, RevokeOp, SetOp
 from secure_store.vendor.nodekit.http.errors import ApiError, Headers
 

@@ -39,17 +39,17 @@ from secure_store.config import (
     find_keys_in_data_dir,
     https_url,
 )
+from secure_store.core.access.token_changes import PutToken
 from secure_store.core.audit import VerifyCode, verify
-from secure_store.core.keyspace.changes import PutToken
 from secure_store.core.replication.effects import DurableState
 from secure_store.core.replication.messages import Role
 from secure_store.node import master_key_monitor, role_monitor
 from secure_store.storage.audit.audit_archive import read_start_marker
 from secure_store.storage.audit.audit_files import entries_after, raw_lines, segments
 from secure_store.storage.backup import BackupError, read_manifest
+from secure_store.storage.database.damage import DATABASE_ERRORS
 from secure_store.storage.database.database import Database
 from secure_store.storage.integrity.commit_marker import describe_lost_commits, read_marker
-from secure_store.storage.integrity.damage import DATABASE_ERRORS
 from secure_store.storage.integrity.rollback import detect_rollback
 from secure_store.storage.keyring import Keyring, append_suffix, old_suffixes, read_master_key
 from secure_store.storage.static_access import describe_unusable_file, read_tokens_file

@@ -14,6 +14,7 @@ from secure_store.cli.common import NodeOptions, echo, expand_path, node_options
 from secure_store.cli.failures import CommandError
 from secure_store.cli.parsing import Command
 from secure_store.config import ConfigError
+from secure_store.core.internal_keys import INTERNAL_PREFIX
 from secure_store.core.keyspace import kv
 from secure_store.core.keyspace.changes import (
     AuditInfo,
@@ -26,7 +27,6 @@ from secure_store.core.keyspace.changes import (
     PutValue,
     decode_changes,
 )
-from secure_store.core.keyspace.internal_keys import INTERNAL_PREFIX
 from secure_store.core.keyspace.kv import CorruptDataError
 from secure_store.core.keyspace.large_values import chunks_prefix, parse_manifest
 from secure_store.core.replication.records import Record

@@ -5,6 +5,7 @@ Read the modules in this order:
 ```
 policy.py           rules over key patterns, with default deny
 tokens.py           tokens and their principals
+token_changes.py    the stored form of a token
 lineage.py          the static tokens from which a credential descends
 privilege_check.py  whether some roles allow more than others
 policy_review.py    warnings about a change of policy

@@ -18,7 +18,7 @@ from functools import lru_cache
 
 import msgspec
 
-from secure_store.core.keyspace.changes import PutToken
+from secure_store.core.access.token_changes import PutToken
 
 FILE_PREFIX = "file:"  # Starts the name of each token from the tokens file, and no role's name.
 _SEPARATOR = "\0"  # Names are printable, so no name contains it.

@@ -30,7 +30,7 @@ from typing import Literal
 
 import msgspec
 
-from secure_store.core.keyspace.internal_keys import INTERNAL_PREFIX
+from secure_store.core.internal_keys import INTERNAL_PREFIX
 
 type Verb = Literal["read", "write", "delete", "list", "audit", "admin", "destroy"]
 VERBS: tuple[Verb, ...] = ("read", "write", "delete", "list", "audit", "admin", "destroy")

@@ -11,7 +11,7 @@ names the owner once per hour.
 from collections import Counter, OrderedDict
 from collections.abc import Callable
 
-from secure_store.core.keyspace.changes import PutToken
+from secure_store.core.access.token_changes import PutToken
 
 # These start the parent and the quota owner of a login's token.
 APPROLE_PREFIX, JWT_PREFIX = LOGIN_PREFIXES = ("approle:", "jwt:")

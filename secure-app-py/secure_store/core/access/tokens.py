@@ -24,8 +24,8 @@ from secure_store.core.access.lineage import (
     static_name,
     without_static_ids,
 )
+from secure_store.core.access.token_changes import PutToken, RevokeToken, UseToken
 from secure_store.core.access.token_quotas import TokenQuotas
-from secure_store.core.keyspace.changes import PutToken, RevokeToken, UseToken
 
 TOKEN_PREFIX = "sst_"  # noqa: S105 - starts every generated token
 # How long an expired token stays in the token list, unless it counts toward a quota.

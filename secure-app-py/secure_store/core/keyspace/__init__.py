@@ -8,7 +8,6 @@ kv.py              versioned keys
 plan.py            planning a write
 idempotency.py     cached responses for retries
 token_capacity.py  making room for a new token
-internal_keys.py   the store's own keys
 large_values.py    values that span several records
 cluster_clock.py   the clock for irreversible actions
 ```

@@ -18,7 +18,7 @@ it exceeds another limit of ordinary values, such as their depth.
 
 import msgspec
 
-from secure_store.core.keyspace.internal_keys import CHUNKS_PREFIX, UPLOADS_PREFIX
+from secure_store.core.internal_keys import CHUNKS_PREFIX, UPLOADS_PREFIX
 
 UPLOADING = 1  # The version of an upload key while the chunks are being written.
 # Values from clients are stored without whitespace, so no client can forge a manifest.

@@ -12,6 +12,7 @@ import msgspec
 
 from secure_store.core.access.lineage import Adoption
 from secure_store.core.access.policy import PolicySet
+from secure_store.core.access.token_changes import PutToken, RevokeToken, UseToken
 from secure_store.core.access.tokens import TokenSet, is_static
 from secure_store.core.keyspace import kv
 from secure_store.core.keyspace.changes import (
@@ -21,10 +22,7 @@ from secure_store.core.keyspace.changes import (
     KeySettings,
     MarkDeleted,
     PutPolicy,
-    PutToken,
-    RevokeToken,
     StoredResponse,
-    UseToken,
 )
 from secure_store.core.keyspace.idempotency import MAX_CACHED_RESPONSES
 from secure_store.core.keyspace.kv import KeyState

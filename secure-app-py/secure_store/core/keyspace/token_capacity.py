@@ -1,8 +1,8 @@
 """The planning step that makes room for a new token, or rejects it."""
 
 from secure_store.core.access import token_quotas
+from secure_store.core.access.token_changes import PutToken
 from secure_store.core.access.tokens import TokenSet
-from secure_store.core.keyspace.changes import PutToken
 
 MAX_EXPIRED_PER_WRITE = 100
 

@@ -6,10 +6,10 @@ from contextlib import ExitStack, closing, suppress
 
 from secure_store.config import Config, ConfigError
 from secure_store.storage.data_dir import Identity, open_data_dir
+from secure_store.storage.database.damage import DATABASE_ERRORS
 from secure_store.storage.database.database import Database
 from secure_store.storage.integrity import rescue
 from secure_store.storage.integrity.commit_marker import CommitMarker
-from secure_store.storage.integrity.damage import DATABASE_ERRORS
 from secure_store.storage.keyring import Keyring
 from secure_store.vendor.nodekit.lifecycle.disk.errors import indicates_full_disk
 from secure_store.vendor.nodekit.lifecycle.disk.file_watch import WATCH_INTERVAL_S

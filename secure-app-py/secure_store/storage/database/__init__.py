@@ -7,7 +7,9 @@ connection.py    the schema and transactions
 state_tables.py  keys, values, tokens, policies and cached responses
 database.py      the replication log and snapshots
 row_tables.py    visiting every encrypted row
-space_upkeep.py  limits on the size of the files
+row_index.py     checking each read against the current rows
+compact_sets.py  the data structures of that index
+damage.py        which errors indicate damage
 disk_reserve.py  the reserve of free space
 ```
 """

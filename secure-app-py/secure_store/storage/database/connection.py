@@ -11,7 +11,7 @@ an attacker cannot search for collisions. Hashing the nonce is enough, because o
 passes authentication with a given nonce.
 
 A change costs two row hashes, and a commit writes one extra row. The check at startup costs one
-hash per row and reads no values. While the node runs, `storage/integrity/row_index.py` detects the
+hash per row and reads no values. While the node runs, `storage/database/row_index.py` detects the
 same damage.
 
 The summary costs 2 µs per changed row, and 0.5 s at startup with 100,000 keys. A Merkle tree would
@@ -30,7 +30,7 @@ import msgspec
 from secure_store.config import ConfigError
 from secure_store.core.keyspace.kv import CorruptDataError
 from secure_store.core.replication.records import EMPTY_LOG, Position
-from secure_store.storage.integrity.row_index import RowIndex
+from secure_store.storage.database.row_index import RowIndex
 from secure_store.storage.keyring import ID_BYTES, NONCE_BYTES, Keyring
 from secure_store.vendor.nodekit.system.sqlite import (
     connect_read_only,

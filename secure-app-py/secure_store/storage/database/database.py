@@ -16,7 +16,7 @@ from pathlib import Path
 import msgspec
 
 from secure_store.core.audit import AuditWatermark
-from secure_store.core.keyspace.internal_keys import SECRET_IDS_PREFIX
+from secure_store.core.internal_keys import SECRET_IDS_PREFIX
 from secure_store.core.keyspace.kv import CorruptDataError
 from secure_store.core.replication.effects import DurableState
 from secure_store.core.replication.records import EMPTY_LOG, Position, Record, follows
@@ -34,8 +34,8 @@ from secure_store.storage.database.connection import (
     response_row_id,
     value_aad,
 )
+from secure_store.storage.database.row_index import RowIndex
 from secure_store.storage.database.state_tables import STATE_TABLES, SnapshotRow, StateTables
-from secure_store.storage.integrity.row_index import RowIndex
 from secure_store.vendor.nodekit.cli import progress
 from secure_store.vendor.nodekit.system.files import replace, sync, sync_directory, write_private
 

@@ -9,6 +9,7 @@ from itertools import batched
 
 import msgspec
 
+from secure_store.core.access.token_changes import PutToken, RevokeToken, UseToken
 from secure_store.core.access.tokens import TokenSet
 from secure_store.core.keyspace import kv
 from secure_store.core.keyspace.changes import (
@@ -18,12 +19,9 @@ from secure_store.core.keyspace.changes import (
     Destroy,
     Genesis,
     PutPolicy,
-    PutToken,
     PutValue,
-    RevokeToken,
     StoredResponse,
     TokenChange,
-    UseToken,
     decode_changes,
 )
 from secure_store.core.keyspace.idempotency import strip_value
@@ -39,7 +37,7 @@ from secure_store.storage.database.connection import (
     response_row_id,
     value_aad,
 )
-from secure_store.storage.integrity.row_index import RowIndex
+from secure_store.storage.database.row_index import RowIndex
 
 OtherChange = TokenChange | PutPolicy | Genesis
 STATE_TABLES = ("keys", "vals", "tokens", "policies", "remembered", "due")

@@ -3,14 +3,11 @@
 Read the modules in this order:
 
 ```
-damage.py         which errors indicate damage
 commit_marker.py  a record of the commits outside the database
 inspection.py     the examination at each start
 rollback.py       detecting an older database
 stray_wal.py      detecting an older write-ahead log
 scan.py           decrypting every row
-row_index.py      checking each read against the current rows
-compact_sets.py   the data structures of that index
 repair.py         starting a repair from the other node
 rescue.py         saving an open database whose files were deleted
 accepted_loss.py  rebuilding a directory without an intact copy

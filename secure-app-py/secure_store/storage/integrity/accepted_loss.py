@@ -17,10 +17,10 @@ from secure_store.core.replication.messages import Role
 from secure_store.core.replication.records import HASH_BYTES, Position
 from secure_store.storage.data_dir import mark_original
 from secure_store.storage.database.connection import PAGE_BYTES
+from secure_store.storage.database.damage import DATABASE_ERRORS
 from secure_store.storage.database.database import Database
 from secure_store.storage.integrity import commit_marker, repair
 from secure_store.storage.integrity.commit_marker import CommitMarker
-from secure_store.storage.integrity.damage import DATABASE_ERRORS
 from secure_store.storage.integrity.salvage import salvage
 from secure_store.storage.integrity.wal_frames import apply_frames
 from secure_store.storage.keyring import Keyring

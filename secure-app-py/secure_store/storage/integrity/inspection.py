@@ -11,10 +11,10 @@ from secure_store.core.keyspace.changes import Destroy, MarkDeleted, PutValue, d
 from secure_store.core.keyspace.kv import CorruptDataError
 from secure_store.core.replication.effects import DurableState
 from secure_store.core.replication.messages import Role
+from secure_store.storage.database.damage import DATABASE_ERRORS, is_damage_error
 from secure_store.storage.database.database import Database
 from secure_store.storage.integrity import commit_marker
 from secure_store.storage.integrity.commit_marker import CommitMarker, Progress
-from secure_store.storage.integrity.damage import DATABASE_ERRORS, is_damage_error
 from secure_store.storage.integrity.rollback import detect_rollback, read_audited_records
 from secure_store.storage.integrity.stray_wal import has_stray_wal
 from secure_store.storage.keyring import Keyring

@@ -18,9 +18,9 @@ from secure_store.core.keyspace.kv import CorruptDataError
 from secure_store.core.replication.effects import DurableState
 from secure_store.core.replication.records import Position
 from secure_store.storage.database.connection import encode
+from secure_store.storage.database.damage import DATABASE_ERRORS
 from secure_store.storage.database.database import Database
 from secure_store.storage.database.state_tables import SnapshotRow
-from secure_store.storage.integrity.damage import DATABASE_ERRORS
 from secure_store.storage.secured_mark import is_secured, mark_secured
 from secure_store.vendor.nodekit.system.files import write_private
 

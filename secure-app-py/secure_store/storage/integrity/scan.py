@@ -6,10 +6,10 @@ from typing import Any
 
 from secure_store.config import ConfigError
 from secure_store.core.keyspace.kv import CorruptDataError
+from secure_store.storage.database.damage import DATABASE_ERRORS, is_damage_error
 from secure_store.storage.database.database import Database
+from secure_store.storage.database.row_index import RowIndex
 from secure_store.storage.database.row_tables import TABLES, Table
-from secure_store.storage.integrity.damage import DATABASE_ERRORS, is_damage_error
-from secure_store.storage.integrity.row_index import RowIndex
 from secure_store.storage.keyring import Keyring
 
 BATCH_ROWS = 256

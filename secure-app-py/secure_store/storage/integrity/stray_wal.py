@@ -11,9 +11,9 @@ from contextlib import closing
 from pathlib import Path
 
 from secure_store.config import ConfigError
+from secure_store.storage.database.damage import DATABASE_ERRORS, is_damage_error
 from secure_store.storage.database.database import Database
 from secure_store.storage.integrity.commit_marker import read_marker, read_progress
-from secure_store.storage.integrity.damage import DATABASE_ERRORS, is_damage_error
 from secure_store.storage.keyring import Keyring
 
 WAL_FILE = "store.db-wal"

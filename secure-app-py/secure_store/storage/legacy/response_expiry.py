@@ -5,8 +5,8 @@ The result is not stored, because an earlier release that opens the database wou
 
 import sys
 
+from secure_store.storage.database.damage import DATABASE_ERRORS
 from secure_store.storage.database.database import Database
-from secure_store.storage.integrity.damage import DATABASE_ERRORS
 
 MAX_CHECKED_ROWS = 1024  # Each row has to be decrypted, and the event loop waits meanwhile.
 

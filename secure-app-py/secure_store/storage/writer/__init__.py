@@ -9,6 +9,7 @@ transactions.py      the contents of a transaction
 writer_thread.py     slow work, and waiting for space
 backlog.py           decided records that are not applied yet
 saved_watermark.py   storing the audit log's progress
+space_upkeep.py      limits on the size of the files
 reencryption.py      moving all rows to a new data key
 ```
 """

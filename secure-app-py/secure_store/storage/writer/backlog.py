@@ -9,7 +9,8 @@ from collections import deque
 from collections.abc import Callable, Sequence
 from itertools import islice
 
-from secure_store.core.keyspace.changes import PutValue, RevokeToken
+from secure_store.core.access.token_changes import RevokeToken
+from secure_store.core.keyspace.changes import PutValue
 from secure_store.core.keyspace.kv import KeyChange
 from secure_store.storage.database.connection import PAGE_BYTES
 from secure_store.storage.database.database import Database

@@ -29,8 +29,8 @@ from secure_store.core.replication.effects import (
     AppendLog,
     PersistOp,
 )
+from secure_store.storage.database.damage import is_damage_error
 from secure_store.storage.database.state_tables import DecidedRecord
-from secure_store.storage.integrity.damage import is_damage_error
 from secure_store.storage.writer.transactions import OpenCommit, Transactions
 from secure_store.storage.writer.writer_thread import WriterThread
 

@@ -15,10 +15,10 @@ from secure_store.core.replication.effects import (
 )
 from secure_store.storage.database.connection import PAGE_BYTES
 from secure_store.storage.database.database import Database
-from secure_store.storage.database.space_upkeep import LogExtent, SpaceUpkeep
 from secure_store.storage.integrity.commit_marker import MarkerFile
 from secure_store.storage.writer.backlog import Backlog
 from secure_store.storage.writer.saved_watermark import SavedWatermark
+from secure_store.storage.writer.space_upkeep import LogExtent, SpaceUpkeep
 from secure_store.vendor.nodekit.lifecycle.disk.errors import indicates_full_disk
 
 # What a rollback must restore in memory.

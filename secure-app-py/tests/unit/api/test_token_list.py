@@ -5,7 +5,7 @@ import json
 from types import SimpleNamespace
 
 from secure_store.api.credentials.tokens import TOKEN_BATCH_SIZE, list_tokens
-from secure_store.core.keyspace.changes import PutToken
+from secure_store.core.access.token_changes import PutToken
 from secure_store.vendor.nodekit.peers.cluster_clock import ClusterClock
 
 

@@ -3,8 +3,8 @@
 import pytest
 
 from secure_store.core.access.policy import VERBS, Effect, PolicySet, Rule
+from secure_store.core.internal_keys import APPROLES_PREFIX
 from secure_store.core.keyspace.changes import PutPolicy, encode_changes
-from secure_store.core.keyspace.internal_keys import APPROLES_PREFIX
 
 DELETE = Rule("app/*", ("delete",))
 

@@ -4,12 +4,12 @@ import pytest
 from hypothesis import HealthCheck, given, settings
 from hypothesis import strategies as st
 
+from secure_store.core.access.token_changes import PutToken
 from secure_store.core.access.tokens import RETENTION_MS, TokenSet
 from secure_store.core.keyspace import kv
 from secure_store.core.keyspace.changes import (
     CacheResponse,
     KeySettings,
-    PutToken,
     decode_changes,
     encode_changes,
 )

@@ -9,9 +9,10 @@ from hypothesis import strategies as st
 
 from secure_store.api.credentials.login_methods import DEFAULT_TTL_MS
 from secure_store.core.access import token_quotas
+from secure_store.core.access.token_changes import PutToken
 from secure_store.core.access.tokens import RETENTION_MS, TokenSet
 from secure_store.core.keyspace import kv, plan
-from secure_store.core.keyspace.changes import PutToken, decode_changes, encode_changes
+from secure_store.core.keyspace.changes import decode_changes, encode_changes
 from secure_store.core.keyspace.kv import KeyState
 from secure_store.core.keyspace.plan import AddOp, ConsumeOp, RenewOp, RevokeOp, SetOp, UseTokenOp
 from secure_store.core.keyspace.token_capacity import LimitExceededError

@@ -8,7 +8,8 @@ from pathlib import Path
 from typing import Any
 from unittest.mock import Mock
 
-from secure_store.core.keyspace.changes import CacheResponse, PutToken, PutValue
+from secure_store.core.access.token_changes import PutToken
+from secure_store.core.keyspace.changes import CacheResponse, PutValue
 from secure_store.core.keyspace.plan import SetOp, Write
 from secure_store.node.engine import Engine
 from secure_store.storage.database.database import Database

@@ -11,8 +11,8 @@ import pytest
 from secure_store.core.access.tokens import TokenSet
 from secure_store.core.keyspace.changes import CacheResponse, Change, Destroy, PutValue
 from secure_store.core.keyspace.kv import CorruptDataError
+from secure_store.storage.database import compact_sets
 from secure_store.storage.database.database import Database
-from secure_store.storage.integrity import compact_sets
 from secure_store.storage.integrity.scan import Scan
 from secure_store.storage.writer.reencryption import ReencryptionJob
 from store_support.database import make_database, make_records, read_contents

@@ -7,14 +7,9 @@ from pathlib import Path
 import pytest
 
 from secure_store.config import ConfigError
+from secure_store.core.access.token_changes import UseToken
 from secure_store.core.access.tokens import TokenSet
-from secure_store.core.keyspace.changes import (
-    CacheResponse,
-    Destroy,
-    PutPolicy,
-    PutValue,
-    UseToken,
-)
+from secure_store.core.keyspace.changes import CacheResponse, Destroy, PutPolicy, PutValue
 from secure_store.core.keyspace.kv import CorruptDataError
 from secure_store.core.replication.effects import DurableState
 from secure_store.core.replication.messages import Role

@@ -17,17 +17,10 @@ from unittest.mock import Mock
 
 import pytest
 
+from secure_store.core.access.token_changes import PutToken, RevokeToken
 from secure_store.core.access.tokens import TokenSet
 from secure_store.core.audit import AuditWatermark
-from secure_store.core.keyspace.changes import (
-    CacheResponse,
-    Change,
-    Destroy,
-    MarkDeleted,
-    PutToken,
-    PutValue,
-    RevokeToken,
-)
+from secure_store.core.keyspace.changes import CacheResponse, Change, Destroy, MarkDeleted, PutValue
 from secure_store.core.keyspace.kv import apply
 from secure_store.core.replication.effects import AppendLog, DurableState, SaveState
 from secure_store.core.replication.records import Record

@@ -16,7 +16,7 @@ import hashlib
 from collections.abc import Iterable
 from itertools import pairwise
 
-from secure_store.storage.integrity.compact_sets import MEMBER_BYTES, NameSet, RandomSet
+from secure_store.storage.database.compact_sets import MEMBER_BYTES, NameSet, RandomSet
 from secure_store.storage.keyring import ID_BYTES
 
 _NONCE_END = ID_BYTES + MEMBER_BYTES
