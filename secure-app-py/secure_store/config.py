@@ -1,4 +1,4 @@
-"""The node's configuration, parsed from flags and environment variables.
+"""The configurations of a node and of a witness, parsed from flags and environment variables.
 
 An invalid setting raises `ConfigError` before anything is written. The process then prints one line
 to stderr and exits with code 2.
@@ -21,38 +21,22 @@ from secure_store.vendor.nodekit.config.address_settings import (
 )
 from secure_store.vendor.nodekit.config.addresses import Address as Address
 from secure_store.vendor.nodekit.config.nat import NO_NAT, Nat
-from secure_store.vendor.nodekit.config.settings import ConfigError as ConfigError
 from secure_store.vendor.nodekit.config.settings import (
+    LOG_LEVEL,
+    REQUIRE_PREPARED_HELP,
     common_setting,
     existing_file,
     one_of,
     path,
     setting,
+    yes_or_no,
 )
+from secure_store.vendor.nodekit.config.settings import ConfigError as ConfigError
 from secure_store.vendor.nodekit.system import files, remedies
 
 SERVICE_PREFIX = "SECURE_STORE"
 ENV_PREFIX = "SECURE_STORE_NODE"  # Distinct from client variables such as SECURE_STORE_CERT.
-# A node cannot import these names from the witness, so a test compares them with its settings.
-_WITNESS_VARIABLES = [
-    f"{SERVICE_PREFIX}_WITNESS_{name}"
-    for name in [
-        "ADDR",
-        "PEERS",
-        "DATA_DIR",
-        "REQUIRE_PREPARED_DIR",
-        "TLS_CERT",
-        "CERT",
-        "TLS_KEY",
-        "KEY",
-        "TLS_CA",
-        "PEER_CERT",
-        "RELAY_ADDR",
-        "NODE",
-        "LOG_FORMAT",
-        "LOG_LEVEL",
-    ]
-]
+WITNESS_ENV_PREFIX = "SECURE_STORE_WITNESS"
 MAX_NAME_BYTES = 64
 DEFAULT_CERT = "server.crt"
 DEFAULT_KEY = "server.key"
@@ -61,6 +45,10 @@ TLS_CA_HELP = (
     "of the cluster must present one that they have issued for the host in its address."
 )
 ABOUT = "Run one node of the secure key-value store."
+WITNESS_ABOUT = (
+    "Run a witness, which lets a pair of nodes fail over automatically. It stores no secrets and "
+    "needs no master key.\nStart both nodes with --witness=https://<this address>."
+)
 TOKEN_VARIABLE = "SECURE_STORE_TOKEN"  # noqa: S105 - the name of the variable, not a token
 DEMO_TOKEN_FILE = Path(__file__).with_name("demo.token")  # The README's public admin token.
 
@@ -358,6 +346,100 @@ class Config(settings.CommonConfig):
             raise ConfigError(f"--addr: {self.addr} is a non-loopback address: {problem}")
 
 
+def _parse_node(text: str) -> tuple[str, Address]:
+    """Parse `ID=host:port` or `ID=https://host:port`."""
+    node_id, _, url = text.partition("=")
+    if not (node_id and url):
+        raise ValueError(f"expected ID=https://host:port, got {text!r}")
+    address = addresses.parse_advertised_address(url)
+    if address.scheme == "http":
+        raise ValueError(f"expected ID=https://host:port, got {text!r}: the store always uses TLS")
+    return node_id, address
+
+
+@dataclass(frozen=True, kw_only=True)
+class WitnessConfig:
+    """The validated settings of a witness. Each `setting` field is a command-line flag."""
+
+    addr: Address = setting(addresses.parse_address, "Address (host:port) to listen on.")
+    peers: tuple[Address, ...] = setting(
+        addresses.parse_addresses, "The nodes' --peers, which --tls_ca requires.", default=()
+    )
+    data_dir: Path = setting(
+        path, "Directory for the witness's record.", default=Path("data", "witness")
+    )
+    require_prepared_dir: bool = setting(yes_or_no, REQUIRE_PREPARED_HELP, default=False)
+    cert: Path = setting(
+        path,
+        "PEM certificate. On a loopback address, the default file is generated if it is missing.",
+        default=None,
+        default_text=DEFAULT_CERT,
+        flag="tls_cert",
+        aliases=("cert",),
+    )
+    key: Path = setting(
+        path,
+        "PEM private key for --tls_cert.",
+        default=None,
+        default_text=DEFAULT_KEY,
+        flag="tls_key",
+        aliases=("key",),
+    )
+    tls_ca: Path | None = setting(existing_file, TLS_CA_HELP, default=None)
+    make_cert: bool = False  # Whether the certificate may be generated if both files are missing.
+    peer_certs: tuple[Path, ...] = setting(
+        path,
+        "Certificate that a node may present. Repeat the flag for both nodes.",
+        flag="peer_cert",
+        many=True,
+        default_text="the witness's own certificate",
+    )
+    relay_addr: Address | None = setting(
+        addresses.parse_address,
+        "Address (host:port) on which to relay clients' encrypted connections to the current "
+        "primary. It gives programs such as Terraform one address that survives a failover.",
+        default=None,
+    )
+    nodes: tuple[tuple[str, Address], ...] = setting(
+        _parse_node,
+        "A node's --id and URL for --relay_addr, as ID=https://host:port. Repeat the flag for both "
+        "nodes.",
+        flag="node",
+        many=True,
+    )
+    log_format: str = setting(
+        one_of("text", "json"), "Format of the log on stderr: text or json.", default="text"
+    )
+    log_level: str = setting(LOG_LEVEL, "Least severe level to log.", default="info")
+    tls_min: str = "1.3"  # The nodes always support it.
+
+    def __post_init__(self) -> None:
+        settings.check_schemes(self, "https")
+        if self.tls_ca and not (self.peers or self.peer_certs):
+            raise ConfigError("--tls_ca requires --peers, which names the hosts to accept")
+        # Fill in the derived defaults through `vars`, because the dataclass is frozen.
+        values = vars(self)
+        values["make_cert"] = self.addr.is_loopback and values["cert"] is values["key"] is None
+        values["cert"] = values["cert"] or Path(DEFAULT_CERT)
+        values["key"] = values["key"] or Path(DEFAULT_KEY)
+        if self.relay_addr is not None:
+            self._check_relay(self.relay_addr)
+        elif self.nodes:
+            raise ConfigError("--node requires --relay_addr")
+
+    @property
+    def trusted_hosts(self) -> tuple[str, ...]:
+        """The hosts for which `--tls_ca` must have issued the nodes' certificates."""
+        return tuple(peer.host for peer in self.peers)
+
+    def _check_relay(self, relay_addr: Address) -> None:
+        if len(dict(self.nodes)) != 2 or len(self.nodes) != 2:
+            raise ConfigError("--relay_addr requires two --node flags with different IDs")
+        for node_id, address in self.nodes:
+            if address in (relay_addr, self.addr):
+                raise ConfigError(f"--node: the address {address} of {node_id} is the witness's")
+
+
 def find_keys_in_data_dir(data_dir: Path, master_key: Path) -> list[Path]:
     """Return the master keys that resolve into a data directory, including those left behind."""
     candidates = sorted({master_key, *data_dir.glob("master.key*")})
@@ -384,7 +466,7 @@ def suggest_private_mode(secret: Path) -> str:
 
 
 def parse(argv: Sequence[str], environ: Mapping[str, str] = os.environ) -> Config:
-    """Build the configuration, or raise `ConfigError` if it is invalid."""
+    """Build a node's configuration, or raise `ConfigError` if it is invalid."""
     return settings.load(
         Config,
         argv,
@@ -392,7 +474,20 @@ def parse(argv: Sequence[str], environ: Mapping[str, str] = os.environ) -> Confi
         ENV_PREFIX,
         ABOUT,
         service_prefix=SERVICE_PREFIX,
-        other_variables=_WITNESS_VARIABLES,
+        other_variables=settings.list_variables(WitnessConfig, WITNESS_ENV_PREFIX),
+    )
+
+
+def parse_witness(argv: Sequence[str], environ: Mapping[str, str] = os.environ) -> WitnessConfig:
+    """Build a witness's configuration, or raise `ConfigError` if it is invalid."""
+    return settings.load(
+        WitnessConfig,
+        argv,
+        environ,
+        WITNESS_ENV_PREFIX,
+        WITNESS_ABOUT,
+        service_prefix=SERVICE_PREFIX,
+        other_variables=settings.list_variables(Config, ENV_PREFIX),
     )
 
 

@@ -27,14 +27,20 @@ from collections.abc import Callable, Iterable, Iterator, Sequence
 from contextlib import suppress
 from hashlib import sha256
 from pathlib import Path
-from typing import TYPE_CHECKING, NamedTuple
+from typing import NamedTuple
 
 from cryptography import x509
 from cryptography.exceptions import InvalidSignature, UnsupportedAlgorithm
 from cryptography.hazmat.primitives import serialization
 from cryptography.x509.oid import ExtendedKeyUsageOID as EKU
 
-from secure_store.config import Config, ConfigError, cert_command, suggest_private_mode
+from secure_store.config import (
+    Config,
+    ConfigError,
+    WitnessConfig,
+    cert_command,
+    suggest_private_mode,
+)
 from secure_store.vendor.nodekit.config.addresses import is_ip_address
 from secure_store.vendor.nodekit.config.tls import (
     describe_load_error,
@@ -50,9 +56,6 @@ from secure_store.vendor.nodekit.formats.certificates import (
 )
 from secure_store.vendor.nodekit.system.files import FileLock, is_private
 from secure_store.vendor.nodekit.system.polling import next_poll_s
-
-if TYPE_CHECKING:
-    from secure_store.witness.config import WitnessConfig
 
 log = logging.getLogger(__name__)
 

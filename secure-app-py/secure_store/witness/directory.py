@@ -10,6 +10,7 @@ from pathlib import Path
 
 import msgspec
 
+from secure_store.config import WitnessConfig
 from secure_store.core.replication.witness import WitnessRecord
 from secure_store.storage.data_dir import SERVICE, WITNESS_MEMBER
 from secure_store.vendor.nodekit.formats import checked_json
@@ -17,7 +18,6 @@ from secure_store.vendor.nodekit.lifecycle.directory import DirectoryFacts, Open
 from secure_store.vendor.nodekit.lifecycle.facts import Condition, Inspection, Report
 from secure_store.vendor.nodekit.lifecycle.lifecycle import Lifecycle
 from secure_store.vendor.nodekit.system import remedies
-from secure_store.witness.config import WitnessConfig
 from secure_store.witness.record_file import COPY_NAME, FILE_NAME
 
 _REVISIONS_PER_EPOCH = 1_000_000

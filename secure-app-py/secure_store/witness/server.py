@@ -19,6 +19,7 @@ from functools import partial
 import msgspec
 
 from secure_store import __version__
+from secure_store.config import WitnessConfig, parse_witness
 from secure_store.core.replication import witness
 from secure_store.core.replication.safety import check_witness_record
 from secure_store.core.replication.witness import (
@@ -53,7 +54,6 @@ from secure_store.vendor.nodekit.observability.health_log import HealthLog
 from secure_store.vendor.nodekit.system import process, remedies
 from secure_store.vendor.nodekit.system.data_dir import MOVED_MESSAGE
 from secure_store.vendor.nodekit.system.tasks import start_restarting
-from secure_store.witness.config import WitnessConfig, parse
 from secure_store.witness.directory import (
     OpenWitnessFacts,
     create_lifecycle,
@@ -237,7 +237,7 @@ def main(argv: Sequence[str]) -> int:
     """Run a witness. Return 0 after a clean stop, 1 after a fault, or 2 if it cannot start."""
 
     def configure_and_run() -> int:
-        config = parse(argv)
+        config = parse_witness(argv)
         logs.configure("witness", config.log_format, config.log_level, service="secure-store")
         with ExitStack() as stack:
             listening_socket = stack.enter_context(process.bind(config.addr, "--addr"))

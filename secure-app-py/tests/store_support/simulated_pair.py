@@ -24,7 +24,6 @@ from secure_store import SecureClient, Trust, config, server
 from secure_store.storage.keyring import make_master_key
 from secure_store.transport.tls import make_certificate
 from secure_store.vendor.nodekit.peers.cluster_clock import ClusterClock
-from secure_store.witness import config as witness_config
 from secure_store.witness import server as witness_server
 from store_support.cluster import run_command
 from store_support.simulated_host import Host, ManualClocks, simulated_hosts
@@ -183,7 +182,7 @@ class SimulatedPair:
 
     async def _run_witness(self, host: Host) -> int:
         pins = [f"--peer_cert={node.files / 'pinned.crt'}" for node in self.nodes]
-        settings = witness_config.parse([*self._flags(host), *pins], {})
+        settings = config.parse_witness([*self._flags(host), *pins], {})
         with self._recording_refusal(host):
             return await witness_server.serve(settings, host.bind(PORT), None, self._stack)
         return 2

@@ -7,8 +7,7 @@ from contextlib import AsyncExitStack, closing, suppress
 
 import pytest
 
-from secure_store.config import Address, ConfigError
-from secure_store.witness.config import parse
+from secure_store.config import Address, ConfigError, parse_witness
 from secure_store.witness.relay import Relay
 
 LARGE_BYTES = 4 << 20  # More than the sockets buffer.
@@ -80,7 +79,7 @@ async def test_connections_beyond_the_limit_are_closed(relay_and_port) -> None:
 
 
 def test_node_flag_accepts_a_url_or_an_address() -> None:
-    config = parse(f"--addr=0.0.0.0:8000 --relay_addr=0.0.0.0:8200 {NODES}".split(), {})
+    config = parse_witness(f"--addr=0.0.0.0:8000 --relay_addr=0.0.0.0:8200 {NODES}".split(), {})
     assert dict(config.nodes) == {"a": Address("store-a", 8000), "b": Address("store-b", 8000)}
 
 
@@ -98,4 +97,4 @@ def test_node_flag_accepts_a_url_or_an_address() -> None:
 )
 def test_incomplete_or_circular_relay_is_rejected(flags: str) -> None:
     with pytest.raises(ConfigError, match="--node"):
-        parse(["--addr=c:8000", *flags.split()], {})
+        parse_witness(["--addr=c:8000", *flags.split()], {})

@@ -17,7 +17,7 @@ from secure_store.cli.cluster.quorums import WITNESS
 from secure_store.cli.common import echo, expand_path
 from secure_store.cli.parsing import Command
 from secure_store.cli.remote import CERT_VARIABLE, URL_VARIABLE
-from secure_store.config import ENV_PREFIX, Address, ConfigError
+from secure_store.config import ENV_PREFIX, WITNESS_ENV_PREFIX, Address, ConfigError
 from secure_store.core.access.tokens import TOKEN_PREFIX
 from secure_store.storage.data_dir import SERVICE, WITNESS_MEMBER
 from secure_store.storage.keyring import make_master_key
@@ -35,7 +35,6 @@ from secure_store.vendor.nodekit.deployment.setup_directory import creating_setu
 from secure_store.vendor.nodekit.deployment.units import Unit
 from secure_store.vendor.nodekit.lifecycle.record import prepare_directory
 from secure_store.vendor.nodekit.system import files, process
-from secure_store.witness.config import ENV_PREFIX as WITNESS_ENV_PREFIX
 
 COMMAND = "secure-store"
 NODE_NAMES = ("a", "b")
