@@ -47,13 +47,13 @@ def test_nodes_accept_their_settings_and_are_scraped(tmp_path):
     stores = services["store-setup"]["command"][2:]
     dev_credentials.prepare(tmp_path, tmp_path / "client", stores, stores)
 
-    def parse(package, service):
+    def parse(package, service, function="parse"):
         flags = [flag.replace("/secrets", str(tmp_path)) for flag in service["command"][1:]]
         variables = service["environment"].items()
         environ = {name: value.replace("/secrets", str(tmp_path)) for name, value in variables}
-        return import_module(f"{package}.config").parse(flags, environ)
+        return getattr(import_module(f"{package}.config"), function)(flags, environ)
 
-    assert parse("secure_store.witness", services["witness"]).cert.exists()
+    assert parse("secure_store", services["witness"], "parse_witness").cert.exists()
     targets = {command: [] for command in SERVICES}
     for name, service in services.items():
         if "serve" in service.get("command", ()):

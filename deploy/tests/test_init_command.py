@@ -107,8 +107,9 @@ def run_shell(script, directory):
 def test_variables_of_the_store_equal_its_printed_flags(tmp_path, monkeypatch):
     monkeypatch.setattr("secure_store.vendor.nodekit.system.process.program", "secure-store")
     assert init("secure", tmp_path, "h1", "h2", "2001:db8::3", "--relay_port=8200").exit_code == 0
-    for name, module in (("a", "config"), ("b", "config"), ("witness", "witness.config")):
-        parse = import_module(f"secure_store.{module}").parse
+    config = import_module("secure_store.config")
+    for name in ("a", "b", "witness"):
+        parse = config.parse_witness if name == "witness" else config.parse
         directory = tmp_path / name
         monkeypatch.setattr("secure_store.vendor.nodekit.config.settings.base_directory", directory)
         variables = read_environment(directory)

@@ -14,7 +14,7 @@ NODES = {
     "MESSAGE_QUEUE": ("message_queue.config", "Config"),
     "MESI_CACHE": ("mesi_cache.config", "Config"),
     "SECURE_STORE_NODE": ("secure_store.config", "Config"),
-    "SECURE_STORE_WITNESS": ("secure_store.witness.config", "WitnessConfig"),
+    "SECURE_STORE_WITNESS": ("secure_store.config", "WitnessConfig"),
 }
 PROGRAMS = {
     "lock_manager": "lock_manager.cli.main:main",
@@ -32,6 +32,7 @@ class Node:
         self.module, self.prefix = import_module(module), prefix
         self.settings = import_module(f"{module.split('.')[0]}.vendor.nodekit.config.settings")
         config_class = getattr(self.module, class_name)
+        self.parse = self.module.parse_witness if "WITNESS" in prefix else self.module.parse
         self.variables = self.settings.list_variables(config_class, prefix)
         self.flags = [
             f"--{name}"
@@ -42,7 +43,7 @@ class Node:
 
     def error(self, *argv, **environ):
         with pytest.raises(self.settings.ConfigError) as caught:
-            self.module.parse(argv, environ)
+            self.parse(argv, environ)
         return str(caught.value)
 
 
