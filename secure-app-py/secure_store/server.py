@@ -19,8 +19,8 @@ from collections.abc import Iterator, Sequence
 from contextlib import ExitStack, closing, contextmanager
 from functools import partial
 
+from secure_store.api.app import SecureApi
 from secure_store.api.pipeline import access
-from secure_store.api.pipeline.app import SecureApi
 from secure_store.api.reference.openapi import define_route
 from secure_store.api.routes import demo_tokens_route
 from secure_store.config import Config, ConfigError, parse

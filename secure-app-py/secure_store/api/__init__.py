@@ -3,15 +3,13 @@
 Read the modules in this order:
 
 ```
-service.py         the node's type, and the responses that the node builds
+app.py             the order of the steps around every handler
+pipeline/          those steps
 routes.py          the route table, and the handlers for status and health
-pipeline/          the steps around every handler
 schemas.py         request bodies and queries
 keys/              reading, writing and watching keys
-credentials/       tokens and AppRoles
-jwt_login/         login for CI jobs and Kubernetes pods
+credentials/       tokens, AppRoles and logins
 administration.py  policies, the audit log, promotion and key rotation
-events.py          the event stream
 reference/         route definitions and the OpenAPI document
 ```
 """

@@ -18,7 +18,6 @@ from secure_store.api.schemas import (
     validate,
     validate_key,
 )
-from secure_store.api.service import RotationRejectedError
 from secure_store.core.access.policy import (
     Effect,
     Rule,
@@ -30,6 +29,7 @@ from secure_store.core.access.policy import (
 )
 from secure_store.core.keyspace.changes import PutPolicy
 from secure_store.core.keyspace.plan import AddOp, DeletePolicyOp, OperationFailedError
+from secure_store.node.results import RotationRejectedError
 from secure_store.vendor.nodekit.http.errors import ApiError
 from secure_store.vendor.nodekit.http.json_body import convert_query
 
@@ -37,7 +37,7 @@ from secure_store.vendor.nodekit.http.json_body import convert_query
 def list_policies(context: RequestContext) -> Response:
     """Return the rules of all roles."""
     access.require(context, "admin", "policies")
-    policies = context.service.view.policies
+    policies = context.node.view.policies
     return json_response({"roles": policies.roles, "stored": sorted(policies.stored)})
 
 
@@ -47,7 +47,7 @@ def check_policy(context: RequestContext) -> Response:
     query = convert_query(context.query(), CheckQuery)
     validate_key(query.key)
     access.require(context, "admin", "policies")
-    rules = context.service.view.policies.roles.get(role)
+    rules = context.node.view.policies.roles.get(role)
     if rules is None:
         raise ApiError(404, "Role not found")
     rule = find_effective_rule(effective_rules(rules), query.verb, query.key)
@@ -61,7 +61,7 @@ def get_policy(context: RequestContext) -> Response:
     """Return the rules of one role."""
     role = _role_from_path(context)
     access.require(context, "admin", "policies")
-    rules = context.service.view.policies.roles.get(role)
+    rules = context.node.view.policies.roles.get(role)
     if rules is None:
         raise ApiError(404, "Role not found")
     return json_response({"role": role, "rules": rules})
@@ -82,8 +82,8 @@ async def delete_policy(context: RequestContext) -> Response:
     """Delete a role's stored policy, unless the caller would lose access to policies."""
     role = _role_from_path(context)
     access.require(context, "admin", "policies")
-    access.require_primary(context.service)  # The nodes' policies files may differ.
-    rules = context.service.view.policies.base_rules(role)
+    access.require_primary(context.node)  # The nodes' policies files may differ.
+    rules = context.node.view.policies.base_rules(role)
     try:
         return await _change_policy(context, role, rules, DeletePolicyOp(role))
     except OperationFailedError:
@@ -98,7 +98,7 @@ async def _change_policy(
     context: RequestContext, role: str, rules: tuple[Rule, ...], op: AddOp | DeletePolicyOp
 ) -> Response:
     """Perform a write that gives these rules to a role, and return and log its warnings."""
-    monitor, policies = context.service.role_monitor, context.service.view.policies
+    monitor, policies = context.node.role_monitor, context.node.view.policies
     warnings = await monitor.review([role], dict(policies.roles), {**policies.roles, role: rules})
     overrides = (
         [
@@ -119,7 +119,7 @@ def _reject_lockout(context: RequestContext, role: str, rules: tuple[Rule, ...])
     """Raise a 409 if giving these rules to a role would end the caller's access to policies."""
     roles = context.principal.roles
     if role in roles:
-        policies = {**context.service.view.policies.roles, role: rules}
+        policies = {**context.node.view.policies.roles, role: rules}
         combined_rules = [rule for name in roles for rule in policies.get(name, ())]
         if not is_allowed(effective_rules(combined_rules), "admin", "policies"):
             raise ApiError(409, "This would lock you out of the policies")
@@ -136,22 +136,20 @@ async def read_audit(context: RequestContext) -> Response:
     """Read or search the audit log of this node or its peer."""
     query = convert_query(context.query(), AuditQuery)
     access.require(context, "audit", "audit")
-    service = context.service
-    if query.node and query.node != service.node_id:
-        if query.node != service.routing.peer_id:
+    node = context.node
+    if query.node and query.node != node.node_id:
+        if query.node != node.routing.peer_id:
             raise ApiError(404, "No such node")
-        peer_response = await service.peer_proxy.get(
-            context.target, context.headers["Authorization"]
-        )
+        peer_response = await node.peer_proxy.get(context.target, context.headers["Authorization"])
         if peer_response is None:
             # Released `error` value: the peer is unreachable.
             raise ApiError(503, "The other node does not answer", headers={"Retry-After": "1"})
         status, body = peer_response
         return Response(body, status)
     if not query.search:
-        entries = await service.audit_access.entries(query.after, query.limit)
+        entries = await node.audit_access.entries(query.after, query.limit)
         return Response(b'{"entries":[%s]}' % b",".join(entries))
-    entries, before = await service.audit_access.search(query.search, query.before, query.limit)
+    entries, before = await node.audit_access.search(query.search, query.before, query.limit)
     return Response(
         b'{"entries":[%s],"before":%s}' % (b",".join(entries), msgspec.json.encode(before))
     )
@@ -160,7 +158,7 @@ async def read_audit(context: RequestContext) -> Response:
 async def read_anchors(context: RequestContext) -> Response:
     """Return the peer's signed checkpoints that this node stores, as JSON lines."""
     access.require(context, "audit", "audit")
-    path = context.service.checkpoints.anchors_path()
+    path = context.node.checkpoints.anchors_path()
     if path is None:
         # Released `error` value. A "head" is a signed checkpoint of an audit log.
         raise ApiError(404, "No head of another node is kept here")
@@ -172,7 +170,7 @@ async def promote(context: RequestContext) -> Response:
     body = read_json(context, PromoteBody, allow_empty=True, check_nested_keys=True)
     access.require(context, "admin", "admin")
     context.key = "force" if body.force else ""
-    promotion = await context.service.promote(force=body.force)
+    promotion = await context.node.promote(force=body.force)
     return json_response(
         {
             "status": "ok",
@@ -189,14 +187,14 @@ async def rotate(context: RequestContext) -> Response:
     access.require(context, "admin", "admin")
     context.key = "master" if body.master else ""
     try:
-        key_id = await context.service.rotation.rotate(master=body.master)
+        key_id = await context.node.rotation.rotate(master=body.master)
     except RotationRejectedError as e:
         raise ApiError(409, "The keys cannot be changed now", detail=str(e)) from None
     return json_response(
         {
             "status": "ok",
             "data_key": key_id,
-            "node": context.service.node_id,
+            "node": context.node.node_id,
             "master": body.master,
         }
     )

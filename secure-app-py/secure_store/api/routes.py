@@ -7,8 +7,7 @@ from aiohttp import web
 
 from secure_store.api import administration
 from secure_store.api.credentials import adoption, approles, tokens
-from secure_store.api.events import Subscriber
-from secure_store.api.keys import operations, watch_source
+from secure_store.api.keys import operations, watch
 from secure_store.api.pipeline import access
 from secure_store.api.pipeline.request import RequestContext, Response, json_response
 from secure_store.api.reference import responses
@@ -35,6 +34,7 @@ from secure_store.api.schemas import (
     VersionBody,
     WatchQuery,
 )
+from secure_store.node.events import Subscriber
 from secure_store.vendor.nodekit.http import health
 from secure_store.vendor.nodekit.http.json_body import convert_query
 from secure_store.vendor.nodekit.http.routes import Route
@@ -45,12 +45,12 @@ _DASHBOARD_FILES = StaticFiles("secure_store.dashboard")
 
 def status(context: RequestContext) -> Response:
     """Return the status of this node."""
-    return json_response(context.service.health.status())
+    return json_response(context.node.health.status())
 
 
 def replication(context: RequestContext) -> Response:
     """Return the replication status."""
-    return json_response(context.service.health.replication())
+    return json_response(context.node.health.replication())
 
 
 def healthz(context: RequestContext) -> Response:
@@ -60,7 +60,7 @@ def healthz(context: RequestContext) -> Response:
 
 def readyz(context: RequestContext) -> Response:
     """Report that the node can serve requests, or raise a 503 with the reason."""
-    state = context.service.health
+    state = context.node.health
     body = health.encode_readiness(
         state.not_ready_reason(), state.readiness_warnings(), state.cluster_id
     )
@@ -73,27 +73,27 @@ def metrics(context: RequestContext) -> Response:
     if output_format is None and health.prefers_text(context.headers.get("Accept")):
         output_format = "prometheus"
     if output_format == "prometheus":
-        return Response(context.service.health.metrics_prometheus(), content_type=health.PROMETHEUS)
-    return json_response(context.service.health.metrics_json())
+        return Response(context.node.health.metrics_prometheus(), content_type=health.PROMETHEUS)
+    return json_response(context.node.health.metrics_json())
 
 
 async def events(context: RequestContext, request: web.BaseRequest) -> web.StreamResponse:
     """Stream events. A client that selects kinds also gets the peer's, unless it sets `here`."""
-    service, principal = context.service, context.principal
+    node, principal = context.node, context.principal
     query = convert_query(context.query(), EventsQuery)
-    service.events.check_capacity()
+    node.events.check_capacity()
     access.audit_request(context, 200)
     kinds = frozenset(query.kinds.split(",")) if query.kinds else None
     subscriber = Subscriber(
         principal,
-        lambda: service.authenticator.is_still_valid(principal),
+        lambda: node.authenticator.is_still_valid(principal),
         kinds,
-        now_ms=service.clock.now_ms,
+        now_ms=node.clock.now_ms,
     )
     is_local_only = query.here or kinds is None
-    feed = service.dashboard
+    feed = node.dashboard
     with nullcontext() if is_local_only else feed.relay_peer_events(subscriber, context.headers):
-        return await service.events.serve(request, subscriber, feed.on_subscribe)
+        return await node.events.serve(request, subscriber, feed.on_subscribe)
 
 
 def openapi(context: RequestContext) -> Response:
@@ -232,7 +232,7 @@ ROUTES = (
     define_route(
         "GET",
         "/watch",
-        watch_source.watch,
+        watch.watch,
         "Stream changes to keys",
         query=WatchQuery,
         media_types=_SSE,

@@ -8,12 +8,12 @@ valid key.
 INTERNAL_PREFIX = "\x01"
 FIRST_VALID_KEY = " "
 
-# See api/credentials/approle_registry.py.
+# See node/logins/approle_entries.py.
 APPROLES_PREFIX = INTERNAL_PREFIX + "approles/"
 ROLE_IDS_PREFIX = INTERNAL_PREFIX + "role_ids/"
 SECRET_IDS_PREFIX = INTERNAL_PREFIX + "secret_ids/"
 
-# See api/jwt_login/entries.py.
+# See node/logins/jwt_entries.py.
 JWT_MOUNTS_PREFIX = INTERNAL_PREFIX + "jwt_mounts/"
 JWT_ROLES_PREFIX = INTERNAL_PREFIX + "jwt_roles/"
 

@@ -2,12 +2,12 @@
 
 from collections.abc import Callable
 
-from secure_store import explain
 from secure_store.core.access.lineage import RoleSets
 from secure_store.core.access.policy import PolicySet, Verb
 from secure_store.core.access.privilege_check import allow_any_key_below, exceeds_permissions
 from secure_store.core.access.tokens import Principal
 from secure_store.core.replication.pair import PairState
+from secure_store.node import explain
 from secure_store.storage.static_access import AccessFiles
 from secure_store.storage.view import StoreView
 from secure_store.vendor.nodekit.observability.explain import Explainer

@@ -14,14 +14,20 @@ No work is done while no dashboard is open. The peer's dashboard receives the sa
 import asyncio
 from collections.abc import Iterator, Mapping, Sequence
 from contextlib import contextmanager
+from dataclasses import dataclass, field
 from functools import partial
 
 import msgspec
 
-from secure_store.api.events import Subscriber
-from secure_store.api.service import Service
 from secure_store.core.internal_keys import INTERNAL_PREFIX
 from secure_store.core.keyspace.changes import Change, Destroy, MarkDeleted, PutPolicy, PutValue
+from secure_store.metrics import Metrics
+from secure_store.node.audit_access import AuditAccess
+from secure_store.node.authorizer import Authorizer
+from secure_store.node.events import EventHub, Subscriber
+from secure_store.node.health import Health
+from secure_store.node.key_reader import KeyReader
+from secure_store.storage.audit.audit_log import AuditLog
 from secure_store.transport.peer_proxy import PeerProxy
 from secure_store.vendor.nodekit.system.tasks import start_restarting
 
@@ -49,16 +55,23 @@ def _is_scrape(line: bytes) -> bool:
     return entry.action == "metrics" and entry.outcome == "allowed"
 
 
+@dataclass(kw_only=True)
 class DashboardFeed:
     """The publisher of dashboard events."""
 
-    def __init__(self, service: Service, peer_proxy: PeerProxy) -> None:
-        self._service = service
-        self._events = service.events
-        self._peer_proxy = peer_proxy
-        self._changed_keys: dict[str, None] = {}  # Used as an ordered set.
-        self._expired: set[tuple[str, int]] = set()  # The expired versions at the last push.
-        self._push_task: asyncio.Task[None] | None = None
+    node_id: str
+    events: EventHub
+    health: Health
+    metrics: Metrics
+    reader: KeyReader
+    authorizer: Authorizer
+    audit: AuditLog
+    audit_access: AuditAccess
+    peer_proxy: PeerProxy
+    _changed_keys: dict[str, None] = field(default_factory=dict)  # Used as an ordered set.
+    # The expired versions at the last push.
+    _expired: set[tuple[str, int]] = field(default_factory=set)
+    _push_task: asyncio.Task[None] | None = None
 
     def on_subscribe(self, subscriber: Subscriber) -> None:
         """Send the initial state to a new subscriber, and start pushing updates."""
@@ -73,7 +86,7 @@ class DashboardFeed:
     ) -> Iterator[None]:
         """Relay the peer's dashboard events to a subscriber, using the subscriber's token."""
         target = "/events?kinds=state,lines&here=true"
-        follow = partial(self._peer_proxy.follow, target, headers["Authorization"], subscriber.put)
+        follow = partial(self.peer_proxy.follow, target, headers["Authorization"], subscriber.put)
         proxy_task = start_restarting("peer events", follow)
         try:
             yield
@@ -82,7 +95,7 @@ class DashboardFeed:
 
     def on_decided(self, changes: Sequence[Change]) -> None:
         """Collect the keys that a decided record changes, and announce policy changes."""
-        if not (self._events.subscribers and self._events.subscribers_of("keys")):
+        if not (self.events.subscribers and self.events.subscribers_of("keys")):
             return
         for change in changes:
             match change:
@@ -99,22 +112,22 @@ class DashboardFeed:
 
     def on_rights_changed(self) -> None:
         """Make the open dashboards reload their permissions."""
-        for subscriber in self._events.subscribers_of("keys"):
+        for subscriber in self.events.subscribers_of("keys"):
             subscriber.send_event("rights", {})
 
     def _build_state(self) -> dict[str, object]:
         return {
-            **self._service.health.status(),
-            "counters": {name: getattr(self._service.metrics, name) for name in _CHARTED_COUNTERS},
+            **self.health.status(),
+            "counters": {name: getattr(self.metrics, name) for name in _CHARTED_COUNTERS},
             "clock_ms": round(1000 * asyncio.get_running_loop().time()),
         }
 
     async def _push_loop(self) -> None:
         push_count = 0
-        while any(subscriber.kinds is not None for subscriber in self._events.subscribers):
+        while any(subscriber.kinds is not None for subscriber in self.events.subscribers):
             await asyncio.sleep(PUSH_INTERVAL_S)
             push_count = (push_count + 1) % PUSHES_PER_STATE
-            if push_count == 0 and (subscribers := self._events.subscribers_of("state")):
+            if push_count == 0 and (subscribers := self.events.subscribers_of("state")):
                 state = self._build_state()
                 for subscriber in subscribers:
                     subscriber.send_event("state", state)
@@ -123,7 +136,7 @@ class DashboardFeed:
 
     def _push_keys(self) -> None:
         # A value is unreadable once it expires, but the write that removes it can come much later.
-        expired = set(self._service.reader.expired_versions(MAX_EXPIRED_KEYS))
+        expired = set(self.reader.expired_versions(MAX_EXPIRED_KEYS))
         for key, _ in expired - self._expired:
             self._note_change(key)
         self._expired = expired
@@ -132,17 +145,17 @@ class DashboardFeed:
             return
         has_more = len(keys) > MAX_KEYS
         existence = {key: self._exists(key) for key in keys[:MAX_KEYS]}
-        for subscriber in self._events.subscribers_of("keys"):
+        for subscriber in self.events.subscribers_of("keys"):
             visible = {
                 key: exists
                 for key, exists in existence.items()
-                if self._service.authorizer.allows(subscriber.principal, "list", key)
+                if self.authorizer.allows(subscriber.principal, "list", key)
             }
             if visible or has_more:
                 subscriber.send_event("keys", {"there": visible, "more": has_more})
 
     def _exists(self, key: str) -> bool:
-        versions = self._service.reader.history(key) or ()
+        versions = self.reader.history(key) or ()
         return any(version.readable for version in versions[-1:])
 
     async def _read_earlier(self, last_seq: int, count: int) -> list[msgspec.Raw]:
@@ -150,16 +163,16 @@ class DashboardFeed:
         limit = min(last_seq, MAX_EARLIER_LINES)
         if not (count and limit):
             return []
-        lines = await self._service.audit_access.entries(last_seq - limit, limit)
+        lines = await self.audit_access.entries(last_seq - limit, limit)
         return [msgspec.Raw(line) for line in lines if not _is_scrape(line)][-count:]
 
     async def _push_audit_lines(self) -> None:
-        newest_seq = self._service.audit.seq
+        newest_seq = self.audit.seq
         subscribers = [
             subscriber
-            for subscriber in self._events.subscribers_of("lines")
+            for subscriber in self.events.subscribers_of("lines")
             if subscriber.line_seq < newest_seq
-            and self._service.authorizer.allows(subscriber.principal, "audit", "audit")
+            and self.authorizer.allows(subscriber.principal, "audit", "audit")
         ]
         if not subscribers:
             return
@@ -167,7 +180,7 @@ class DashboardFeed:
         after_seq = max(
             0, min(subscriber.line_seq for subscriber in subscribers), newest_seq - MAX_LINES
         )
-        raw_lines = await self._service.audit_access.entries(after_seq, MAX_LINES)
+        raw_lines = await self.audit_access.entries(after_seq, MAX_LINES)
         earlier_lines = []
         if any(subscriber.line_seq < 0 for subscriber in subscribers):
             # The dashboard hides scrapes, which may be all the recent entries of an idle store.
@@ -180,6 +193,6 @@ class DashboardFeed:
             # `line_seq` is -1 for a new subscriber, which has missed nothing.
             missed = 0 if subscriber.line_seq < 0 else max(0, after_seq - subscriber.line_seq)
             subscriber.send_event(
-                "lines", {"node": self._service.node_id, "entries": entries, "missed": missed}
+                "lines", {"node": self.node_id, "entries": entries, "missed": missed}
             )
             subscriber.line_seq = max(lines[-1][0] if lines else newest_seq, subscriber.line_seq)

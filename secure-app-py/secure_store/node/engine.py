@@ -19,7 +19,6 @@ from functools import partial
 from pathlib import Path
 from typing import TYPE_CHECKING
 
-from secure_store import explain
 from secure_store.core.keyspace import plan
 from secure_store.core.keyspace.changes import Change, decode_changes, encode_changes
 from secure_store.core.keyspace.kv import CorruptDataError
@@ -59,6 +58,7 @@ from secure_store.core.replication.messages import (
 from secure_store.core.replication.pair import BATCH_BYTES, BATCH_RECORDS, PairState, Phase
 from secure_store.core.replication.records import Position, Record
 from secure_store.core.replication.safety import SafetyMonitor
+from secure_store.node import explain
 from secure_store.node.pending import PendingRequests
 from secure_store.storage.database.damage import DATABASE_ERRORS, is_damage_error
 from secure_store.storage.database.database import Database

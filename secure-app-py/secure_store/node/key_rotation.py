@@ -7,11 +7,11 @@ and the audit keys are not rotated.
 import asyncio
 from collections.abc import Callable
 
-from secure_store.api.service import (
-    RotationRejectedError,
-)
 from secure_store.config import Config, ConfigError
 from secure_store.node.engine import Engine
+from secure_store.node.results import (
+    RotationRejectedError,
+)
 from secure_store.storage.keyring import Keyring, replace_master
 from secure_store.storage.writer.reencryption import ReencryptionJob
 from secure_store.vendor.nodekit.observability.request_log import log_limit

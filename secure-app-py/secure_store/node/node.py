@@ -1,6 +1,6 @@
 """The node, which assembles its parts and passes the engine's events on to them.
 
-The HTTP handlers use the parts directly, and know this class as `api.service.Service`.
+The HTTP handlers use the parts directly.
 """
 
 import asyncio
@@ -10,15 +10,6 @@ from collections.abc import Callable
 from functools import partial
 from typing import NamedTuple
 
-from secure_store import explain
-from secure_store.api.events import EventHub
-from secure_store.api.jwt_login.login import LOGINS_PER_TURN
-from secure_store.api.keys.shared_reads import SharedReads
-from secure_store.api.keys.watch import WatchHub
-from secure_store.api.service import (
-    Availability,
-    PromotionRejectedError,
-)
 from secure_store.core.access.limiter import AuthFailureLimiter
 from secure_store.core.access.token_changes import PutToken, RevokeToken
 from secure_store.core.keyspace.changes import Change, PutPolicy
@@ -33,26 +24,34 @@ from secure_store.core.replication.pair import PairState
 from secure_store.core.replication.records import Position, Record
 from secure_store.core.replication.witness import Verdict
 from secure_store.metrics import Metrics
+from secure_store.node import explain
 from secure_store.node.access_file_audit import AccessFileAudit
 from secure_store.node.audit_access import AuditAccess
 from secure_store.node.audit_checkpoints import CheckpointExchange, derive_log_id
 from secure_store.node.audit_outbox import AuditOutbox
 from secure_store.node.authenticator import Authenticator
 from secure_store.node.authorizer import Authorizer
-from secure_store.node.credential_upgrade import upgrade_credentials
 from secure_store.node.dashboard_feed import DashboardFeed
 from secure_store.node.disk_monitor import DiskMonitor
 from secure_store.node.engine import Engine, monotonic_ms, wall_ms
+from secure_store.node.events import EventHub
 from secure_store.node.expiry import ExpirySweeper
 from secure_store.node.health import Health
-from secure_store.node.issuer_monitor import IssuerMonitor
 from secure_store.node.key_reader import KeyReader
 from secure_store.node.key_rotation import KeyRotation
 from secure_store.node.lifecycle.directory import Directory, OpenDirectory
+from secure_store.node.logins.issuer_monitor import IssuerMonitor
+from secure_store.node.logins.role_monitor import RoleMonitor
+from secure_store.node.logins.upgrade import upgrade_credentials
 from secure_store.node.master_key_monitor import MasterKeyMonitor
 from secure_store.node.outcome import Outcome
-from secure_store.node.role_monitor import RoleMonitor
+from secure_store.node.results import (
+    Availability,
+    PromotionRejectedError,
+)
 from secure_store.node.routing import Routing
+from secure_store.node.shared_reads import SharedReads
+from secure_store.node.watch import WatchHub
 from secure_store.node.write_gate import WriteGate
 from secure_store.storage.audit.audit_log import AuditLog
 from secure_store.storage.database.database import Database
@@ -73,6 +72,9 @@ from secure_store.vendor.nodekit.system.tasks import start_restarting
 
 log = logging.getLogger(__name__)
 
+# The most JWTs to verify in one iteration of the event loop. A burst would otherwise delay the
+# heartbeats and all other requests, even after its clients had given up.
+LOGINS_PER_TURN = 8
 # Released event names. `apart`: the nodes are disconnected. `refused`: they are incompatible.
 # `turned_away`: this node rejected a primary. `went_alone`: the primary continues without its
 # replica.
@@ -132,7 +134,6 @@ class StoreNode:
         self.request_repair: Callable[[str], None] = outcome.request_repair
         self.metrics = metrics
         self.events = EventHub()
-        self.watches = WatchHub()
         self.limiter = AuthFailureLimiter()
         self.large_reads = SharedReads()
         self.jwt_turns = asyncio.Semaphore(LOGINS_PER_TURN)
@@ -187,14 +188,21 @@ class StoreNode:
         self.reader = KeyReader(state, view, clock, self.authorizer)
         self.writes = WriteGate(config.data_dir, engine, self.routing, audit, self.metrics)
         self.disk = DiskMonitor(config, engine, directory.lifecycle, self.writes, audit, outcome)
+        self.watches = WatchHub(
+            self.reader, self.authorizer, self.routing, audit, self.audit_access, self.disk
+        )
         self.directory = OpenDirectory(directory, engine, self.disk.files)
         self.rotation = KeyRotation(config, keyring, engine, self.report_event)
-        self.role_monitor = RoleMonitor(self, access_files, self.routing.primary_command)
-        self.issuers = IssuerMonitor(self, config.issuer_proxy)
+        self.role_monitor = RoleMonitor(
+            self.routing, self.reader, self.authenticator, self.authorizer, access_files
+        )
+        self.issuers = IssuerMonitor(
+            config, self.routing, self.reader, self.writes, self.audit_access
+        )
         self._master_key_monitor = MasterKeyMonitor(config, keyring)
         self.health = Health(
-            config,
-            engine,
+            config=config,
+            engine=engine,
             routing=self.routing,
             writes=self.writes,
             disk=self.disk,
@@ -213,7 +221,17 @@ class StoreNode:
             watches=self.watches,
             report_event=self.report_event,
         )
-        self.dashboard = DashboardFeed(self, self.peer_proxy)
+        self.dashboard = DashboardFeed(
+            node_id=config.node_id,
+            events=self.events,
+            health=self.health,
+            metrics=metrics,
+            reader=self.reader,
+            authorizer=self.authorizer,
+            audit=audit,
+            audit_access=self.audit_access,
+            peer_proxy=self.peer_proxy,
+        )
 
         # A witness can elect this node within seconds, so the background scan would be too late.
         # A primary that is continuing alone is not elected, and clients are waiting for its start.
@@ -249,7 +267,7 @@ class StoreNode:
         """Audit the access files, and start the periodic work. The engine must be running."""
         self._file_audit.record_changes()
         self.rotation.start_reencryption()
-        upgrade = partial(upgrade_credentials, self)
+        upgrade = partial(upgrade_credentials, self.engine, self.reader, self.authenticator)
         self._tasks = [
             start_restarting("credential upgrade", upgrade, self.disk.report_error),
             start_restarting("role check", self.role_monitor.run, self.disk.report_error),

@@ -1,13 +1,13 @@
 """The choice of the node that serves a request, and the URLs of the other node."""
 
-from secure_store.api.service import (
-    Availability,
-)
 from secure_store.config import Config
 from secure_store.core.replication.messages import Role
 from secure_store.core.replication.pair import PairState
 from secure_store.node import status
 from secure_store.node.engine import monotonic_ms
+from secure_store.node.results import (
+    Availability,
+)
 from secure_store.transport import public_url
 from secure_store.transport.tls import Tls
 from secure_store.vendor.nodekit.http.errors import Headers

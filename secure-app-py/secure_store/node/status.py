@@ -5,12 +5,12 @@ deploy/runbook.md gives the remedy for each message that does not state its own.
 
 import time
 
-from secure_store.api.service import Availability
 from secure_store.config import Config
 from secure_store.core.replication.admission import NO_REPLICA, rejection_reason
 from secure_store.core.replication.lease import holds_lease
 from secure_store.core.replication.messages import Role
 from secure_store.core.replication.pair import PairState, Phase
+from secure_store.node.results import Availability
 
 NOT_IN_STEP = "The replica is not in step, so new writes are stored on one disk only."
 MISSING_REPLICA_FLAG = (

@@ -5,11 +5,12 @@ from typing import Any
 import msgspec
 
 from secure_store.api.credentials import approle_registry as registry
-from secure_store.api.credentials.approle_registry import AppRole, AppRoleSettings, StoredSecretId
 from secure_store.api.credentials.login import log_in
 from secure_store.api.keys.operations import not_found
 from secure_store.api.pipeline import access
 from secure_store.api.pipeline.request import RequestContext, Response
+from secure_store.node.logins import approle_entries
+from secure_store.node.logins.approle_entries import AppRole, AppRoleSettings, StoredSecretId
 from secure_store.vault import token_settings
 from secure_store.vault.dialect import (
     Duration,
@@ -75,7 +76,7 @@ def _authorized_name(request: RequestContext) -> str:
 
 
 def _read_approle(request: RequestContext) -> AppRole:
-    stored = registry.find(request.service, _authorized_name(request))
+    stored = approle_entries.find(request.node.reader, _authorized_name(request))
     if stored is None:
         raise not_found()
     return stored[0]
@@ -174,8 +175,8 @@ async def write_role_id(request: RequestContext) -> Response:
 
 def _approle_to_change(request: RequestContext) -> AppRole:
     name = _authorized_name(request)
-    access.require_primary(request.service)
-    return registry.require(request.service, name)[0]
+    access.require_primary(request.node)
+    return registry.require(request.node, name)[0]
 
 
 # --- Secret IDs
@@ -226,17 +227,17 @@ def _parse_secret_id_metadata(metadata: str | dict[str, Any] | None) -> dict[str
     return parse_metadata(entries or {}, "metadata")
 
 
-def _ttl_s(secret_id: registry.SecretId) -> int:
+def _ttl_s(secret_id: approle_entries.SecretId) -> int:
     return max(0, secret_id.expires_ms - secret_id.created_ms) // 1000
 
 
 def list_secret_ids(request: RequestContext) -> Response:
     """List the accessors of an AppRole's secret IDs."""
     name = _authorized_name(request)
-    approle, _ = registry.find(request.service, name) or (None, 0)
+    approle, _ = approle_entries.find(request.node.reader, name) or (None, 0)
     if approle is None:
         raise ApiError(400, f'role "{name}" does not exist')
-    secret_ids = registry.list_secret_ids(request.service, approle)
+    secret_ids = approle_entries.list_secret_ids(request.node.reader, approle)
     return _respond_with_keys(request, [stored.secret_id.accessor for stored in secret_ids])
 
 
@@ -244,10 +245,10 @@ def _requested_secret_id(request: RequestContext) -> StoredSecretId | None:
     """Return the secret ID that the body names by its secret or by its accessor."""
     body, approle = read_body(request, _SecretIdBody), _approle_to_change(request)
     if body.secret_id:
-        return registry.find_secret_id(request.service, approle, body.secret_id)
+        return registry.find_secret_id(request.node, approle, body.secret_id)
     if not body.secret_id_accessor:
         raise ApiError(400, "missing secret_id or secret_id_accessor")
-    stored = registry.find_secret_id_by_accessor(request.service, approle, body.secret_id_accessor)
+    stored = registry.find_secret_id_by_accessor(request.node, approle, body.secret_id_accessor)
     if stored is None:  # Terraform's Vault provider looks for this text.
         raise ApiError(404, "failed to find accessor entry for secret_id_accessor")
     return stored
@@ -258,7 +259,7 @@ def lookup_secret_id(request: RequestContext) -> Response:
     stored = _requested_secret_id(request)
     if stored is None:
         return no_content(())
-    secret_id, to_unix_ms = stored.secret_id, request.service.clock.to_unix_ms
+    secret_id, to_unix_ms = stored.secret_id, request.node.clock.to_unix_ms
     data = {
         "cidr_list": [],
         "token_bound_cidrs": [],

@@ -7,12 +7,13 @@ from typing import Any
 
 import msgspec
 
-from secure_store.api.credentials.login_methods import DEFAULT_TTL_MS
-from secure_store.api.jwt_login import registry
+from secure_store.api.credentials import jwt_registry
 from secure_store.api.pipeline import access
 from secure_store.api.pipeline.request import RequestContext, Response
 from secure_store.core.access.policy import MAX_KEY_BYTES, contains_path
 from secure_store.core.internal_keys import APPROLES_PREFIX
+from secure_store.node.logins import jwt_entries
+from secure_store.node.logins.token_settings import DEFAULT_TTL_MS
 from secure_store.vault.dialect import (
     NO_CONTENT,
     envelope,
@@ -53,12 +54,12 @@ class _Body(msgspec.Struct, frozen=True):
 
 def visible_methods(request: RequestContext) -> dict[str, dict[str, Any]]:
     """Describe the built-in methods, and the mounts in which the caller may administer anything."""
-    authorizer, principal = request.service.authorizer, request.principal
+    authorizer, principal = request.node.authorizer, request.principal
     return _BUILT_IN_METHODS | {
         f"{mount.path}/": _describe(
             mount.type, mount.description, mount.uid, **mount.inert_settings
         )
-        for mount, _ in registry.all_mounts(request.service)
+        for mount in jwt_entries.all_mounts(request.node.reader)
         if authorizer.allows(principal, "admin", "admin")
         or authorizer.allows_below(principal, "admin", f"auth/{mount.path}")
     }
@@ -89,11 +90,13 @@ async def enable_method(request: RequestContext) -> Response:
         if f"{path}/" in _BUILT_IN_METHODS:
             raise ApiError(400, _NO_SETTINGS.format("AppRole"))
         settings = _read_inert_settings(request, body)
-        return no_content(await registry.tune(request, path, body.description, settings))
+        return no_content(await jwt_registry.tune(request, path, body.description, settings))
     match body.type:
         case "jwt" | "kubernetes" as method:
             description, settings = body.description or "", _read_inert_settings(request, body)
-            return no_content(await registry.enable(request, path, method, description, settings))
+            return no_content(
+                await jwt_registry.enable(request, path, method, description, settings)
+            )
         case "approle" if path == "approle":
             return NO_CONTENT
         case "approle":
@@ -105,13 +108,13 @@ async def enable_method(request: RequestContext) -> Response:
 async def disable_method(request: RequestContext) -> Response:
     """Handle `vault auth disable`. Unlike Vault, never delete AppRoles."""
     access.require(request, "admin", "admin")
-    access.require_primary(request.service)
+    access.require_primary(request.node)
     path, is_tune = _split_path(request)
     if path == "token":
         raise ApiError(400, "token credential backend cannot be disabled")
-    if path == "approle" and any(request.service.view.scan(APPROLES_PREFIX, "")):
+    if path == "approle" and any(request.node.view.scan(APPROLES_PREFIX, "")):
         raise ApiError(400, "approle/ cannot be disabled: delete its AppRoles first")
-    return NO_CONTENT if is_tune else no_content(await registry.disable(request, path))
+    return NO_CONTENT if is_tune else no_content(await jwt_registry.disable(request, path))
 
 
 def _split_path(request: RequestContext) -> tuple[str, bool]:
@@ -142,7 +145,7 @@ def _read_inert_settings(request: RequestContext, body: _Body) -> dict[str, obje
 def reject_method(request: RequestContext) -> Response:
     """Explain why a request below `auth/` is not served. This needs no token, like a login."""
     path = request.path_params["path"]
-    mounts = ("approle", "token", *registry.mount_paths(request.service))
+    mounts = ("approle", "token", *jwt_entries.mount_paths(request.node.reader))
     if any(contains_path(mount, path) for mount in mounts):
         raise ApiError(404, f"auth/{path} is not supported by this store")
     raise _unsupported_error(path.partition("/")[0])

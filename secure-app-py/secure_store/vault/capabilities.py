@@ -60,6 +60,6 @@ async def _capabilities(request: RequestContext, path: str) -> list[str]:
     return sorted(
         capability
         for verb, capabilities in _CAPABILITIES.get(kv_path.endpoint, {}).items()
-        if request.service.authorizer.allows(request.principal, verb, key)
+        if request.node.authorizer.allows(request.principal, verb, key)
         for capability in capabilities
     )

@@ -58,7 +58,7 @@ def parse_policies(request: RequestContext, policies: NameList) -> tuple[str, ..
     unless a role of that name exists.
     """
     roles = {name.lower() for name in split_names(policies)}
-    if "default" not in request.service.view.policies.roles:
+    if "default" not in request.node.view.policies.roles:
         roles.discard("default")
     if len(roles) > MAX_ROLES:
         raise ApiError(400, f"a token can have at most {MAX_ROLES} policies")

@@ -8,9 +8,9 @@ import re
 
 import msgspec
 
-from secure_store.api.jwt_login.entries import IssuerConfig, MountType
-from secure_store.api.jwt_login.keys import ALGORITHMS, MAX_TRIED_KEYS
 from secure_store.api.pipeline.request import RequestContext
+from secure_store.node.logins.issuer_keys import ALGORITHMS, MAX_TRIED_KEYS
+from secure_store.node.logins.jwt_entries import IssuerConfig, MountType
 from secure_store.vault.dialect import NameList
 from secure_store.vault.fields import read_settings, split_names
 from secure_store.vendor.nodekit.formats import encoding

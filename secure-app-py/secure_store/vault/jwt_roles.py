@@ -11,9 +11,9 @@ from typing import Literal
 
 import msgspec
 
-from secure_store.api.jwt_login.entries import MountType, RoleSettings
 from secure_store.api.pipeline.request import RequestContext
 from secure_store.core.access.claims import BoundClaims, is_restrictive
+from secure_store.node.logins.jwt_entries import MountType, RoleSettings
 from secure_store.vault import token_settings
 from secure_store.vault.dialect import Duration, NameList, parse_duration
 from secure_store.vault.fields import is_default, read_settings, split_names

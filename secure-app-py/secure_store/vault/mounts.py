@@ -81,8 +81,8 @@ async def split_path(request: RequestContext, path: str) -> KvPath | None:
 
 async def _read_enabled(request: RequestContext) -> tuple[int, dict[str, str]]:
     """Return the mount table's version (0 if there is none) and each mount's description."""
-    await request.service.reader.wait_until_decided(MOUNTS_KEY)
-    version, value = request.service.reader.read(MOUNTS_KEY, None) or (0, b"{}")
+    await request.node.reader.wait_until_decided(MOUNTS_KEY)
+    version, value = request.node.reader.read(MOUNTS_KEY, None) or (0, b"{}")
     return version, msgspec.json.decode(value, type=dict[str, str])
 
 
@@ -100,7 +100,7 @@ def _describe(mount: str, enabled: Mapping[str, str]) -> dict[str, object]:
 
 def _is_visible(request: RequestContext, mount: str) -> bool:
     """Return whether the caller may use some key in a mount."""
-    allows_below = request.service.authorizer.allows_below
+    allows_below = request.node.authorizer.allows_below
     return any(allows_below(request.principal, verb, mount) for verb in _SECRET_VERBS)
 
 
@@ -131,7 +131,7 @@ async def read_mount(request: RequestContext) -> Response:
     # A caller that manages mounts reads their descriptions back, even without access to any key.
     if mount in enabled and not (
         _is_visible(request, mount)
-        or request.service.authorizer.allows(request.principal, "admin", "admin")
+        or request.node.authorizer.allows(request.principal, "admin", "admin")
     ):
         # Describe it as if it were not enabled. If a segment names an endpoint, keep its path,
         # because the caller's next request would otherwise reach another key instead of a 403.
@@ -201,8 +201,8 @@ async def disable_mount(request: RequestContext) -> Response:
     """Handle `DELETE sys/mounts/<path>` for an empty mount. Unlike Vault, never destroy secrets."""
     mount = _authorize_mount_change(request)
     prefix = key_prefix(mount)
-    await request.service.reader.wait_until_decided(prefix, prefix=True)
-    listing = request.service.reader.list_keys(request.principal, prefix, "", 1, deleted=True)
+    await request.node.reader.wait_until_decided(prefix, prefix=True)
+    listing = request.node.reader.list_keys(request.principal, prefix, "", 1, deleted=True)
     if mount == ROOT_MOUNT or listing.keys:
         raise ApiError(400, f"{mount}/ cannot be disabled: destroy its secrets first")
     return await _update_enabled(
@@ -214,7 +214,7 @@ def _authorize_mount_change(request: RequestContext) -> str:
     """Return the mount that the request names. Raise ApiError 400, 403 or 421."""
     mount = request.key = validate_key(request.path_params["path"].strip("/"), "path")
     access.require(request, "admin", "admin")
-    access.require_primary(request.service)
+    access.require_primary(request.node)
     if has_irregular_segment(mount):
         raise ApiError(400, f"the mount path {mount!r} has an empty or '.' segment")
     return mount

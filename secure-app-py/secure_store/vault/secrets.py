@@ -123,8 +123,8 @@ def _reject_irregular_path(path: str) -> None:
 async def _key_state(request: RequestContext, key: str) -> KeyState:
     """Return a key's versions and settings. Raise ApiError 404 if the key does not exist."""
     access.check_read_from(request)
-    await request.service.reader.wait_until_decided(key)
-    state = request.service.view.state(key)
+    await request.node.reader.wait_until_decided(key)
+    state = request.node.view.state(key)
     if state is None:
         raise not_found()
     return state
@@ -154,7 +154,7 @@ async def _read(request: RequestContext, template: bytes, *, names_only: bool = 
     key = _authorized_key(request, "read")
     query = convert_query(request.query(), _Query)
     state = await _key_state(request, key)
-    request.service.metrics.gets += 1
+    request.node.metrics.gets += 1
     version = state.find(query.version) if query.version else state.newest
     if version is None or not version.number:
         raise not_found()
@@ -162,7 +162,7 @@ async def _read(request: RequestContext, template: bytes, *, names_only: bool = 
     stored = request.read_value(key, query.version or None)
     if stored is None:  # For a deleted version, Vault returns the metadata with status 404.
         return envelope(request, template % (b"null", metadata), 404, request.read_headers())
-    text = _as_object(await large_values.resolve(request.service, stored[1]))
+    text = _as_object(await large_values.resolve(request.node, stored[1]))
     if names_only:
         text = await run_offloaded(_subkeys, text, query.depth)
     return envelope(request, template % (text, metadata), headers=request.read_headers())
@@ -174,7 +174,7 @@ def _as_object(text: bytes) -> bytes:
 
 
 def _format_time(request: RequestContext, cluster_ms: int) -> str:
-    return format_timestamp(request.service.clock.to_unix_ms(cluster_ms))
+    return format_timestamp(request.node.clock.to_unix_ms(cluster_ms))
 
 
 def _version_metadata(request: RequestContext, version: Version) -> dict[str, object]:
@@ -250,13 +250,13 @@ async def list_secrets(request: RequestContext) -> Response:
     request.key = validate_prefix(prefix, "path")
     if path:
         _reject_irregular_path(path)
-    service, names, after = request.service, dict[str, None](), ""
+    node, names, after = request.node, dict[str, None](), ""
     warnings, page_size = [], KEYS_PER_NAME
     access.check_read_from(request)
-    await service.reader.wait_until_decided(prefix, prefix=True)
+    await node.reader.wait_until_decided(prefix, prefix=True)
     while True:
         previous_count = len(names)
-        page = service.reader.list_keys(request.principal, prefix, after, page_size, deleted=True)
+        page = node.reader.list_keys(request.principal, prefix, after, page_size, deleted=True)
         for key in page.keys:
             if has_irregular_segment(key):
                 warnings = ["keys with an empty or '.' segment are listed only by GET /list"]
@@ -267,7 +267,7 @@ async def list_secrets(request: RequestContext) -> Response:
             raise ApiError(400, f"more than {MAX_NAMES} names: use GET /list, which is paginated")
         if page.next is None:
             break
-        after = service.reader.cursor_key(page.next) or page.next
+        after = node.reader.cursor_key(page.next) or page.next
         name, slash, _ = after[len(prefix) :].partition("/")
         if slash and name + slash in names:
             after = f"{prefix}{name}{END_OF_FOLDER}"
@@ -300,11 +300,11 @@ async def _restore_type(request: RequestContext, key: str, text: bytes) -> bytes
     if await run_offloaded(_count_fields, text) != 1:
         return text
     unwrapped = text[len(_WRAPPER_START) : -1]
-    await request.service.reader.wait_until_decided(key)
-    state, choice = request.service.view.state(key), None
+    await request.node.reader.wait_until_decided(key)
+    state, choice = request.node.view.state(key), None
     for version in () if state is None else reversed(state.versions):
-        stored = None if version.destroyed else request.service.view.value(key, version.number)
-        if stored in (text, unwrapped) and request.service.reader.read(key, version.number):
+        stored = None if version.destroyed else request.node.view.value(key, version.number)
+        if stored in (text, unwrapped) and request.node.reader.read(key, version.number):
             return stored or text
         if stored is not None and choice is None:
             choice = text if stored.lstrip().startswith(b"{") else unwrapped
@@ -339,7 +339,7 @@ async def _set(request: RequestContext, key: str, text: bytes, cas: int | None) 
         written, headers = await submit_write(request, (SetOp(key, text, newest=cas),), key=key)
     except OperationFailedError:
         raise ApiError(400, CAS_REQUIRED if cas is None else CAS_MISMATCH) from None
-    state = request.service.view.state(key)
+    state = request.node.view.state(key)
     version = state.find(written.version) if state is not None else None
     # The version may be gone if this request is a retry of an earlier write.
     if state is None or version is None:
@@ -352,7 +352,7 @@ async def _set(request: RequestContext, key: str, text: bytes, cas: int | None) 
 async def patch(request: RequestContext) -> Response:
     """Apply a JSON merge patch (RFC 7396) to the newest version of a secret."""
     key, data, cas = await _parse_write(request)
-    access.require_primary(request.service)
+    access.require_primary(request.node)
     for _ in range(MAX_PATCH_ATTEMPTS):
         state = await _key_state(request, key)
         if cas is None and (state.settings or DEFAULT_SETTINGS).must_expect:
@@ -366,7 +366,7 @@ async def patch(request: RequestContext) -> Response:
             return envelope(
                 request, encode_json(_describe_version(request, state, state.newest)), 404
             )
-        secret = _as_object(await large_values.resolve(request.service, stored[1]))
+        secret = _as_object(await large_values.resolve(request.node, stored[1]))
         merged = await run_offloaded(_apply_patch, b"[%s,%s]" % (secret, data))
         merged = await _restore_type(request, key, merged)
         try:
@@ -424,7 +424,7 @@ async def delete_versions(request: RequestContext) -> Response:
 async def undelete_versions(request: RequestContext) -> Response:
     """Restore the listed versions, if they are deleted but neither destroyed nor expired."""
     key, versions = await _requested_versions(request)
-    now_ms = request.service.clock.now_ms()
+    now_ms = request.node.clock.now_ms()
     for version in versions:
         if 0 < version.expires_ms <= now_ms:
             raise ApiError(
@@ -452,9 +452,9 @@ async def _requested_versions(
     )
     if not numbers:
         raise ApiError(400, "No version number provided")
-    access.require_primary(request.service)
-    await request.service.reader.wait_until_decided(key)
-    state = request.service.view.state(key)
+    access.require_primary(request.node)
+    await request.node.reader.wait_until_decided(key)
+    state = request.node.view.state(key)
     versions = () if state is None else state.versions
     return key, [v for v in versions if v.number in numbers and v.number]
 
@@ -494,7 +494,7 @@ async def patch_metadata(request: RequestContext) -> Response:
         notes = {name: note for name, note in old.notes.items() if name not in entries}
         return msgspec.structs.replace(old, **fields, notes={**notes, **new_notes})
 
-    access.require_primary(request.service)
+    access.require_primary(request.node)
     await _key_state(request, key)
     return await _update_settings(request, key, change)
 
@@ -506,7 +506,7 @@ async def _update_settings(
 
     Shortening retention or turning off `cas_required` needs the `destroy` permission.
     """
-    may_destroy = request.service.authorizer.allows(request.principal, "destroy", key)
+    may_destroy = request.node.authorizer.allows(request.principal, "destroy", key)
 
     # The comparison runs when the write is planned, so a concurrent change cannot invalidate it.
     def checked_change(old: KeySettings) -> KeySettings:

@@ -22,8 +22,8 @@ def health(request: RequestContext) -> Response:
     status codes.
     """
     query = request.query()
-    is_sealed = request.service.health.not_serving_reason() is not None
-    is_standby = not request.service.routing.accepts_writes()
+    is_sealed = request.node.health.not_serving_reason() is not None
+    is_standby = not request.node.routing.accepts_writes()
     parameter, code = "activecode", 200
     if is_sealed:
         parameter, code = "sealedcode", 503
@@ -49,7 +49,7 @@ def health(request: RequestContext) -> Response:
 
 
 def _cluster_fields(request: RequestContext) -> dict[str, str]:
-    cluster_id = str(request.service.health.replication()["cluster_id"])
+    cluster_id = str(request.node.health.replication()["cluster_id"])
     return {"cluster_name": "secure-store", "cluster_id": cluster_id and stable_uuid(cluster_id)}
 
 
@@ -60,7 +60,7 @@ def initialized(request: RequestContext) -> Response:
 
 def seal_status(request: RequestContext) -> Response:
     """Report a node that cannot serve requests as sealed."""
-    is_sealed = request.service.health.not_serving_reason() is not None
+    is_sealed = request.node.health.not_serving_reason() is not None
     state = {"type": "none", "initialized": True, "sealed": is_sealed, "t": 1, "n": 1,
              "progress": 0, "nonce": "", "version": VERSION, "build_date": "", "migration": False,
              "recovery_seal": False, "storage_type": "replicated"}  # fmt: skip
@@ -73,15 +73,15 @@ async def leader(request: RequestContext) -> Response:
     The route is public because `vault status` calls it without a token. The primary's address is
     revealed only to callers with a valid token.
     """
-    service = request.service
-    is_self = service.routing.accepts_writes()
+    node = request.node
+    is_self = node.routing.accepts_writes()
     url = None
     if find_token(request.headers):
         access.authenticate(request)
         if request.principal.uses_left >= 0:  # -1 means that the token has no use limit.
             await access.consume_token_use(request)
         if not request.is_external():
-            url = service.health.status()["url"] if is_self else service.routing.primary_url()
+            url = node.health.status()["url"] if is_self else node.routing.primary_url()
         elif host := request.headers.get("Host"):
             url = f"https://{host}"  # This node is the primary, or forwards to it.
     data = {

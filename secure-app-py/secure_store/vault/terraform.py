@@ -115,11 +115,11 @@ async def read(request: RequestContext) -> Response:
         # Terraform would take a 200 response to mean that it holds the lock.
         raise ApiError(400, "Invalid request", detail="GET cannot lock: use LOCK, POST or PUT")
     key = _authorize(request, "read", _state_key(request))
-    await request.service.reader.wait_until_decided(key)
+    await request.node.reader.wait_until_decided(key)
     stored = request.read_value(key, None)
     if stored is None:
         raise not_found()
-    state = await large_values.resolve(request.service, stored[1])
+    state = await large_values.resolve(request.node, stored[1])
     return Response(state, headers=request.read_headers())
 
 
@@ -147,7 +147,7 @@ async def _write_state(request: RequestContext, *, is_large: bool) -> Response:
     )
     if not is_compressed:
         return await _change_state(request, key, SetOp(key, data))
-    return await _change_state(request, key, *await large_values.upload(request.service, key, data))
+    return await _change_state(request, key, *await large_values.upload(request.node, key, data))
 
 
 def _prepare_state(body: bytes) -> tuple[bytes, bool]:
@@ -247,17 +247,17 @@ async def _find_lock(request: RequestContext, lock_id: str) -> _Lock:
     A lock request does not name its state, so an unrelated lock address cannot be rejected in time.
     Rejecting the state instead would lose track of resources that Terraform has already created.
     """
-    service = request.service
+    node = request.node
     after: str | None = ""
     while after is not None:
-        page = service.reader.list_keys(_LOCK_FINDER, KEY_PREFIX, after, PAGE_SIZE)
+        page = node.reader.list_keys(_LOCK_FINDER, KEY_PREFIX, after, PAGE_SIZE)
         for key in page.keys:
             if (
                 key.endswith(LOCK_SUFFIX)
                 and (stored_lock := await _read_lock(request, key)).id == lock_id
             ):
                 return stored_lock
-        after = page.next and (service.reader.cursor_key(page.next) or page.next)
+        after = page.next and (node.reader.cursor_key(page.next) or page.next)
     raise ApiError(409, "The lock is no longer held", ID=lock_id)
 
 
@@ -281,20 +281,20 @@ def _authorize(request: RequestContext, verb: Verb, key: str) -> str:
     """Check the permission and this node's role, and return `key`. Raise ApiError 403 or 421."""
     request.key = key
     access.require(request, verb, key)
-    access.require_primary(request.service)
+    access.require_primary(request.node)
     return key
 
 
 async def _current_version(request: RequestContext, key: str) -> int:
     """Return the current version of a key, or 0 if it has no value."""
-    await request.service.reader.wait_until_decided(key)
-    stored = request.service.reader.read(key, None)
+    await request.node.reader.wait_until_decided(key)
+    stored = request.node.reader.read(key, None)
     return 0 if stored is None else stored[0]
 
 
 async def _read_lock(request: RequestContext, lock_key: str) -> _Lock:
-    await request.service.reader.wait_until_decided(lock_key)
-    stored = request.service.reader.read(lock_key, None)
+    await request.node.reader.wait_until_decided(lock_key)
+    stored = request.node.reader.read(lock_key, None)
     if stored is None:
         return _Lock(lock_key)
     try:

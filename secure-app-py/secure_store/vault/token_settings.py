@@ -4,9 +4,9 @@ from typing import Annotated
 
 import msgspec
 
-from secure_store.api.credentials.login_methods import TokenSettings
 from secure_store.api.credentials.token_lifecycle import undefined_roles
 from secure_store.api.pipeline.request import RequestContext
+from secure_store.node.logins.token_settings import TokenSettings
 from secure_store.vault.dialect import Duration, NameList, parse_duration
 from secure_store.vault.fields import parse_policies, split_names
 from secure_store.vault.tokens import TOKEN_TYPES

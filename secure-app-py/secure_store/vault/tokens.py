@@ -7,8 +7,7 @@ from typing import Any
 import msgspec
 
 from secure_store.api.credentials import token_lifecycle
-from secure_store.api.credentials.login_methods import DEFAULT_TTL_MS
-from secure_store.api.credentials.token_lifecycle import IssuedToken, TokenSpec
+from secure_store.api.credentials.token_lifecycle import IssuedToken
 from secure_store.api.keys.operations import not_found
 from secure_store.api.pipeline import access
 from secure_store.api.pipeline.request import RequestContext, Response
@@ -16,6 +15,7 @@ from secure_store.api.schemas import MAX_TTL_MS, TokenName
 from secure_store.core.access.token_changes import PutToken
 from secure_store.core.access.token_quotas import JWT_PREFIX, LOGIN_PREFIXES
 from secure_store.core.access.tokens import Principal, is_usable
+from secure_store.node.logins.token_settings import DEFAULT_TTL_MS, TokenSpec
 from secure_store.vault.dialect import (
     Duration,
     NameList,
@@ -160,7 +160,7 @@ def _is_orphan(token: PutToken) -> bool:
 
 def _token_of(request: RequestContext, principal: Principal) -> PutToken:
     """Return a principal's stored token, or a stand-in for a static token."""
-    stored = request.service.view.tokens.by_accessor.get(principal.accessor)
+    stored = request.node.view.tokens.by_accessor.get(principal.accessor)
     if stored is None and principal.accessor:  # It was revoked after the request had started.
         raise access.invalid_token_error()
     return stored or PutToken("", b"", principal.roles, principal.name, 0, 0, -1, "")
@@ -171,7 +171,7 @@ def _find_by_secret(request: RequestContext, secret: str | None) -> PutToken | N
     if not secret:
         raise ApiError(400, "missing token ID")
     access.require(request, "admin", "tokens")
-    principal = request.service.authenticator.find(secret)
+    principal = request.node.authenticator.find(secret)
     return None if principal is None else _token_of(request, principal)
 
 
@@ -180,14 +180,14 @@ def _find_by_accessor(request: RequestContext, accessor: str | None) -> PutToken
     if not accessor:
         raise ApiError(400, "missing accessor")
     access.require(request, "admin", "tokens")
-    token = request.service.view.tokens.by_accessor.get(accessor)
-    is_found = token is not None and is_usable(token, request.service.clock.now_ms())
+    token = request.node.view.tokens.by_accessor.get(accessor)
+    is_found = token is not None and is_usable(token, request.node.clock.now_ms())
     return token if is_found else None
 
 
 def _has_ended(request: RequestContext, token: PutToken) -> bool:
     """Return whether a token has ended. It must stay revocable, because a file can change again."""
-    return bool(token.accessor) and request.service.authenticator.has_token_ended(token)
+    return bool(token.accessor) and request.node.authenticator.has_token_ended(token)
 
 
 # --- Looking up
@@ -222,10 +222,10 @@ def list_accessors(request: RequestContext) -> Response:
     """List the accessors of all valid tokens."""
     reject_unsupported_headers(request)
     access.require(request, "admin", "tokens")
-    now_ms = request.service.clock.now_ms()
+    now_ms = request.node.clock.now_ms()
     accessors = [
         token.accessor
-        for token in request.service.view.tokens.by_accessor.values()
+        for token in request.node.view.tokens.by_accessor.values()
         if is_usable(token, now_ms) and not _has_ended(request, token)
     ]
     if not accessors:
@@ -234,7 +234,7 @@ def list_accessors(request: RequestContext) -> Response:
 
 
 def _describe(request: RequestContext, token: PutToken, secret: str) -> Response:
-    clock = request.service.clock
+    clock = request.node.clock
     left_ms = token.expires_ms - clock.now_ms()
     max_ttl_ms = max(0, token.max_expires_ms - token.created_ms)
     is_explicit_max = max_ttl_ms != DEFAULT_TTL_MS and not _is_login(token)
@@ -300,7 +300,7 @@ async def _renew(
         raise ApiError(400, "lease is not renewable: create a new token before this one expires")
     ttl_ms = token.renewal_ms if token.is_periodic else increment_ms or token.renewal_ms
     token, headers = await token_lifecycle.renew(request, token.accessor, ttl_ms)
-    lease_s = _whole_seconds(token.expires_ms - request.service.clock.now_ms())
+    lease_s = _whole_seconds(token.expires_ms - request.node.clock.now_ms())
     warnings = _cap_warnings(ttl_ms, lease_s)
     return auth_envelope(request, _auth(token, secret, lease_s), warnings, headers)
 
@@ -317,7 +317,7 @@ async def revoke_self(request: RequestContext) -> Response:
 async def revoke(request: RequestContext) -> Response:
     """Revoke the token in the request body, and its descendants."""
     secret = read_body(request, _TokenBody).token
-    access.require_primary(request.service)  # A replica may not know a new token yet.
+    access.require_primary(request.node)  # A replica may not know a new token yet.
     token = _find_by_secret(request, secret)
     return no_content(
         () if token is None else await token_lifecycle.revoke(request, token.accessor)
@@ -327,7 +327,7 @@ async def revoke(request: RequestContext) -> Response:
 async def revoke_accessor(request: RequestContext) -> Response:
     """Revoke the token that has the accessor in the request body, and its descendants."""
     accessor = read_body(request, _TokenBody).accessor
-    access.require_primary(request.service)
+    access.require_primary(request.node)
     token = _find_by_accessor(request, accessor)
     if token is None:
         warnings = ["No token found with this accessor"]

@@ -11,11 +11,11 @@ from pathlib import Path
 import msgspec
 import pytest
 
-from secure_store.api.credentials.approle_registry import AppRoleSettings
-from secure_store.api.jwt_login.entries import Mount
 from secure_store.core.keyspace.changes import KeySettings, decode_changes
 from secure_store.core.keyspace.idempotency import ScopeHasher
 from secure_store.core.replication.effects import Repair
+from secure_store.node.logins.approle_entries import AppRoleSettings
+from secure_store.node.logins.jwt_entries import Mount
 from secure_store.storage.data_dir import is_copy
 from secure_store.storage.database.database import Database
 from secure_store.storage.integrity.commit_marker import read_marker

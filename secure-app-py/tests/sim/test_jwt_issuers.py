@@ -5,7 +5,7 @@ from unittest import mock
 
 import pytest
 
-from secure_store.api.jwt_login import keys
+from secure_store.node.logins import issuer_keys as keys
 from store_support.jwt_issuer import signer
 from store_support.simulated_issuer import SimulatedIssuer, configure, enable_mount, log_in
 from store_support.simulated_pair import simulated

@@ -4,9 +4,9 @@ import asyncio
 
 import pytest
 
-from secure_store.api.jwt_login import verifier
-from secure_store.api.jwt_login.login import LOGINS_PER_TURN
+from secure_store.api.credentials import jwt_verifier as verifier
 from secure_store.core.access import token_quotas
+from secure_store.node.node import LOGINS_PER_TURN
 from store_support.jwt_issuer import ROLE, signer
 from store_support.simulated_issuer import SimulatedIssuer, configure, enable_mount, log_in
 from store_support.simulated_pair import simulated

@@ -2,10 +2,10 @@
 
 import pytest
 
-from secure_store.api.keys import watch
 from secure_store.core.access.limiter import MAX_INVALID
 from secure_store.core.access.policy import MAX_RULES
 from secure_store.core.keyspace.plan import MAX_TXN_OPS
+from secure_store.node import watch
 from secure_store.vendor.nodekit.observability import request_log
 from secure_store.vendor.nodekit.observability.logs import RateLimitedLogger
 from store_support.simulated_pair import SimulatedPair, simulated

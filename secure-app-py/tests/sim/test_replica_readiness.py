@@ -8,11 +8,11 @@ from unittest import mock
 
 import pytest
 
-from secure_store.api.service import Availability
 from secure_store.config import Address
 from secure_store.core.replication import handshake, log_shipping
 from secure_store.core.replication.messages import Role
 from secure_store.node import status
+from secure_store.node.results import Availability
 from store_support.simulated_host import Host
 from store_support.simulated_pair import PORT, SimulatedPair, simulated
 

@@ -11,9 +11,9 @@ from unittest import mock
 import pytest
 
 from secure_store.api.keys import large_values, operations
-from secure_store.api.keys.watch import Watcher
 from secure_store.core.replication import handshake
 from secure_store.core.replication.messages import Hello
+from secure_store.node.watch import Watcher
 from secure_store.storage.view import StoreView
 from store_support.simulated_pair import SimulatedPair, simulated
 from store_support.value_comparison import FROM_START, find_markers

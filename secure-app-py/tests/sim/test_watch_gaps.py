@@ -7,8 +7,8 @@ from contextlib import aclosing
 import pytest
 
 from secure_store import SecureClient
-from secure_store.api.keys import watch
 from secure_store.client import Change, Refused
+from secure_store.node import watch
 from store_support.simulated_pair import SimulatedPair, simulated
 from store_support.value_comparison import FROM_START
 

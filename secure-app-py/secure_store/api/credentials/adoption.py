@@ -7,46 +7,33 @@ Orphan tokens would also let a static token retire, but no tokens file would lim
 single revocation would reach them.
 """
 
-from collections.abc import Iterable, Iterator
-from dataclasses import dataclass
+from collections.abc import Iterator
 
 import msgspec
 
-from secure_store.api.credentials import approle_registry
-from secure_store.api.credentials.approle_registry import AppRole, StoredSecretId
 from secure_store.api.credentials.login_methods import retry_on_conflict
-from secure_store.api.credentials.token_lifecycle import Ceilings
-from secure_store.api.jwt_login import registry as jwt_registry
-from secure_store.api.jwt_login.entries import JwtRole, Mount
 from secure_store.api.keys.operations import submit_write
 from secure_store.api.pipeline import access
 from secure_store.api.pipeline.request import RequestContext, Response, json_response
 from secure_store.api.reference.responses import TokensAdopted
 from secure_store.api.schemas import AdoptBody, read_json
-from secure_store.api.service import Service
 from secure_store.core.access.lineage import FILE_PREFIX, Adoption, role_names
 from secure_store.core.access.token_changes import PutToken
-from secure_store.core.keyspace.plan import AdoptOp, CheckOp, DestroyOp, Op, SetOp
+from secure_store.core.keyspace.plan import AdoptOp, Op
+from secure_store.node.logins import approle_entries, jwt_entries
+from secure_store.node.logins.affected_entries import (
+    BATCH_SIZE,
+    AffectedEntry,
+    find_approle,
+    find_jwt_entries,
+)
+from secure_store.node.node import StoreNode
 from secure_store.vendor.nodekit.http.errors import ApiError
-
-# A request stops adding credentials at this number, so that its record does not delay heartbeats.
-BATCH_SIZE = 1000
-
-
-@dataclass(frozen=True, slots=True)
-class AffectedEntry:
-    """An AppRole with its secret IDs, a JWT role or a JWT mount, which the adoption changes."""
-
-    permission_key: str  # The key on which the caller needs `admin`.
-    role_sets: set[tuple[str, ...]]  # The roles that its logins can get.
-    inherited: list[Ceilings]  # Its ceilings before the adoption.
-    ops: Iterable[Op]
-    is_approle: bool = False
 
 
 async def adopt_tokens(context: RequestContext) -> Response:
     """Make the caller the ancestor of the next batch of another static token's credentials."""
-    service, principal = context.service, context.principal
+    node, principal = context.node, context.principal
     name = read_json(context, AdoptBody, check_nested_keys=True).accessor
     if not (name.startswith(FILE_PREFIX) and name.isprintable()) or name == principal.name:
         detail = "expected the name of another static token, such as file:ops"
@@ -57,8 +44,8 @@ async def adopt_tokens(context: RequestContext) -> Response:
         raise access.forbidden_error("only a token from the tokens file can adopt tokens")
 
     async def attempt() -> Response:
-        service.reload_access_files(settle=False)
-        static_tokens = service.authenticator.static_tokens
+        node.reload_access_files(settle=False)
+        static_tokens = node.authenticator.static_tokens
         if name not in static_tokens.ids:
             detail = (
                 f"{name} is not in this node's tokens file, so its descendants have ended. Check "
@@ -75,7 +62,7 @@ async def adopt_tokens(context: RequestContext) -> Response:
         # The descendants of an earlier token with this name have another ID, and stay ended.
         successors = dict.fromkeys((name, static_tokens.ids[name]), principal.static_ids[0])
         adoption = Adoption(lambda each: successors.get(each, each), bounds)
-        entries, tokens = list(_find_entries(service, adoption)), _find_tokens(service, adoption)
+        entries, tokens = list(_find_entries(node, adoption)), _find_tokens(node, adoption)
         _authorize(context, entries, tokens)
         ops: list[Op] = []
         count = 0
@@ -90,7 +77,7 @@ async def adopt_tokens(context: RequestContext) -> Response:
             context.detail += f" jwt_entries={jwt_count}"
         _, headers = await submit_write(context, tuple(ops), cache_response=False)
         # Search again, because a login may have been planned just before this write.
-        has_more = bool(_find_tokens(service, adoption)) or any(_find_entries(service, adoption))
+        has_more = bool(_find_tokens(node, adoption)) or any(_find_entries(node, adoption))
         limits = _find_limits(adoption, entries[:count], tokens)
         body = TokensAdopted(
             "ok", len(tokens), approle_count, has_more, limits, jwt_count or msgspec.UNSET
@@ -100,59 +87,17 @@ async def adopt_tokens(context: RequestContext) -> Response:
     return await retry_on_conflict(context, attempt)
 
 
-def _find_tokens(service: Service, adoption: Adoption) -> list[PutToken]:
-    tokens = service.view.tokens.by_accessor.values()
+def _find_tokens(node: StoreNode, adoption: Adoption) -> list[PutToken]:
+    tokens = node.view.tokens.by_accessor.values()
     return [token for token in tokens if adoption.applies_to_token(token)]
 
 
-def _find_entries(service: Service, adoption: Adoption) -> Iterator[AffectedEntry]:
-    for name in approle_registry.all_names(service):
-        if (entry := find_approle(service, adoption, name)) is not None:
+def _find_entries(node: StoreNode, adoption: Adoption) -> Iterator[AffectedEntry]:
+    for name in approle_entries.all_names(node.reader):
+        if (entry := find_approle(node.reader, adoption, name)) is not None:
             yield entry
-    for path in jwt_registry.mount_paths(service):
-        yield from find_jwt_entries(service, adoption, path)
-
-
-def find_jwt_entries(service: Service, adoption: Adoption, path: str) -> Iterator[AffectedEntry]:
-    """Yield the mount at `path` and each of its JWT roles, if the adoption changes them."""
-    if (stored := jwt_registry.find_mount(service, path)) is not None:
-        mount, version = stored
-        if adoption.applies_to(mount.ceilings):
-            yield AffectedEntry(
-                jwt_registry.config_path(mount.path),
-                jwt_registry.granted_role_sets(service, mount),
-                [mount.ceilings],
-                [_adopt_entry(mount.key, mount, version, adoption)],
-            )
-        for name, role, role_version in jwt_registry.all_roles(service, mount):
-            if adoption.applies_to(role.ceilings):
-                yield AffectedEntry(
-                    jwt_registry.role_path(mount.path, name),
-                    {role.settings.roles},
-                    [role.ceilings],
-                    [_adopt_entry(mount.roles_prefix + name, role, role_version, adoption)],
-                )
-
-
-def find_approle(service: Service, adoption: Adoption, name: str) -> AffectedEntry | None:
-    """Return an AppRole if the adoption changes it or one of its secret IDs."""
-    approle, version = approle_registry.find(service, name) or (None, 0)
-    if approle is None:
-        return None
-    secret_ids = [
-        stored
-        for stored in approle_registry.list_secret_ids(service, approle)
-        if adoption.applies_to(stored.secret_id.ceilings)
-    ]
-    if not (secret_ids or adoption.applies_to(approle.ceilings)):
-        return None
-    return AffectedEntry(
-        f"approles/{name}",
-        {approle.settings.roles},
-        [approle.ceilings, *(stored.secret_id.ceilings for stored in secret_ids)],
-        _approle_ops(approle, version, secret_ids, adoption),
-        is_approle=True,
-    )
+    for path in jwt_entries.mount_paths(node.reader):
+        yield from find_jwt_entries(node.reader, adoption, path)
 
 
 def _find_limits(
@@ -171,27 +116,3 @@ def _authorize(
         access.require(context, "admin", entry.permission_key)
     role_sets = {token.roles for token in tokens}.union(*(entry.role_sets for entry in entries))
     access.reject_escalation(context, role_sets)
-
-
-def _adopt_entry(
-    key: str, entry: AppRole | JwtRole | Mount, version: int, adoption: Adoption
-) -> Op:
-    adopted = msgspec.structs.replace(entry, ceilings=adoption.apply(entry.ceilings))
-    return SetOp(key, msgspec.json.encode(adopted), version)
-
-
-def _approle_ops(
-    approle: AppRole, version: int, secret_ids: list[StoredSecretId], adoption: Adoption
-) -> Iterator[Op]:
-    # The AppRole always gets a new version, which makes a concurrent login read both again.
-    yield _adopt_entry(approle.key, approle, version, adoption)
-    for stored in secret_ids:
-        # A key's version number counts its uses, so the key starts again with the remaining uses.
-        secret_id = msgspec.structs.replace(
-            stored.secret_id,
-            ceilings=adoption.apply(stored.secret_id.ceilings),
-            max_uses=stored.uses_left or 0,
-        )
-        yield CheckOp(stored.key, stored.version)
-        yield DestroyOp(stored.key, None)
-        yield SetOp(stored.key, msgspec.json.encode(secret_id))

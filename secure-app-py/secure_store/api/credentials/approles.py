@@ -6,15 +6,16 @@ import msgspec
 from msgspec import UNSET, Meta, UnsetType
 
 from secure_store.api.credentials import approle_registry as registry
+from secure_store.api.credentials import jwt_login
 from secure_store.api.credentials.login import log_in
 from secure_store.api.credentials.token_lifecycle import undefined_roles
 from secure_store.api.credentials.tokens import new_token_response
-from secure_store.api.jwt_login import login as jwt_login
 from secure_store.api.pipeline import access
 from secure_store.api.pipeline.request import RequestContext, Response, json_response
 from secure_store.api.reference.openapi import define_route
 from secure_store.api.reference.responses import Count, Ok, TokenMade
 from secure_store.api.schemas import PositiveMs, RoleNames, UseLimit, read_json
+from secure_store.node.logins import approle_entries
 from secure_store.vendor.nodekit.http.errors import ApiError
 
 type Credential = Annotated[str, Meta(min_length=1, max_length=access.MAX_TOKEN_CHARACTERS)]
@@ -226,7 +227,7 @@ async def put_approle(context: RequestContext) -> Response:
     body = read_json(context, AppRoleBody, check_nested_keys=True)
     name = registry.authorize(context, context.path_params["name"])
     default_ttl_ms = min(DEFAULT_TOKEN_TTL_MS, body.token_max_ttl_ms or DEFAULT_TOKEN_TTL_MS)
-    settings = registry.AppRoleSettings(
+    settings = approle_entries.AppRoleSettings(
         roles=body.roles,
         token_ttl_ms=body.token_ttl_ms or default_ttl_ms,
         token_max_ttl_ms=body.token_max_ttl_ms or 0,
@@ -260,7 +261,7 @@ async def create_secret_id(context: RequestContext) -> Response:
         issued.role_id,
         issued.secret,
         secret_id.accessor,
-        context.service.clock.to_unix_ms(secret_id.expires_ms) or None,
+        context.node.clock.to_unix_ms(secret_id.expires_ms) or None,
         secret_id.max_uses or None,
     )
     return json_response(response, issued.headers)
@@ -271,11 +272,11 @@ def list_secret_ids(context: RequestContext) -> Response:
     rows = [
         SecretIdInfo(
             stored.secret_id.accessor,
-            context.service.clock.to_unix_ms(stored.secret_id.created_ms),
-            context.service.clock.to_unix_ms(stored.secret_id.expires_ms) or None,
+            context.node.clock.to_unix_ms(stored.secret_id.created_ms),
+            context.node.clock.to_unix_ms(stored.secret_id.expires_ms) or None,
             stored.uses_left,
         )
-        for stored in registry.list_secret_ids(context.service, _read_approle(context))
+        for stored in approle_entries.list_secret_ids(context.node.reader, _read_approle(context))
     ]
     return json_response(SecretIds(sorted(rows, key=lambda row: row.created_ms)))
 
@@ -284,29 +285,34 @@ async def destroy_secret_id(context: RequestContext) -> Response:
     """Remove one secret ID of an AppRole."""
     body = read_json(context, DestroySecretIdBody, check_nested_keys=True)
     name = registry.authorize(context, context.path_params["name"])
-    access.require_primary(context.service)
-    approle, _ = registry.require(context.service, name)
-    stored = registry.find_secret_id_by_accessor(context.service, approle, body.accessor)
+    access.require_primary(context.node)
+    approle, _ = registry.require(context.node, name)
+    stored = registry.find_secret_id_by_accessor(context.node, approle, body.accessor)
     headers = await registry.destroy_secret_id(context, stored)
     if headers is None:
         raise ApiError(404, "Secret ID not found")
     return json_response(AppRoleChanged("ok", name), headers)
 
 
-def _read_approle(context: RequestContext) -> registry.AppRole:
+def _read_approle(context: RequestContext) -> approle_entries.AppRole:
     name = registry.authorize(context, context.path_params["name"])
     access.check_read_from(context)
-    return registry.require(context.service, name)[0]
+    return registry.require(context.node, name)[0]
 
 
-def _describe(context: RequestContext, approle: registry.AppRole) -> AppRoleInfo:
+def _describe(context: RequestContext, approle: approle_entries.AppRole) -> AppRoleInfo:
     settings = approle.settings
     return AppRoleInfo(
         name=approle.name,
         role_id=approle.role_id,
         roles=settings.roles,
         undefined_roles=undefined_roles(
-            context, tuple(registry.required_roles(context.service, approle))
+            context,
+            tuple(
+                approle_entries.required_roles(
+                    context.node.reader, context.node.authorizer, approle
+                )
+            ),
         ),
         token_ttl_ms=settings.token_ttl_ms or None,
         token_max_ttl_ms=settings.token_max_ttl_ms or None,

@@ -29,25 +29,25 @@ async def log_in(context: RequestContext, role_id: str, secret: str) -> IssuedTo
     Raises:
         ApiError: 401 for wrong credentials, 429 for too many of those, or 421 on a replica.
     """
-    service = context.service
+    node = context.node
     # The hash keeps the size of the limiter's keys independent of the input.
     client = f"{context.remote} {hashlib.sha256(role_id.encode()).hexdigest()}"
-    if service.limiter.wait_ms(client, _monotonic_ms()):
+    if node.limiter.wait_ms(client, _monotonic_ms()):
         await asyncio.sleep(THROTTLE_DELAY_S)
-    access.require_primary(service)
+    access.require_primary(node)
 
     async def attempt() -> IssuedToken:
         context.principal = ANONYMOUS
-        approle, version = approle_registry.find_by_role_id(service, role_id) or (None, 0)
+        approle, version = approle_registry.find_by_role_id(node, role_id) or (None, 0)
         if approle is None:
             raise _count_failure(context, client, "unknown role ID")
         context.key = f"approle {approle.name}"
-        stored = approle_registry.find_secret_id(service, approle, secret)
+        stored = approle_registry.find_secret_id(node, approle, secret)
         if stored is None:
             raise _count_failure(context, client, "unknown, expired or used-up secret ID")
         secret_id = stored.secret_id
         for kind, ceilings in ("AppRole", approle.ceilings), ("secret ID", secret_id.ceilings):
-            if service.authenticator.has_ended(ceilings):
+            if node.authenticator.has_ended(ceilings):
                 raise _count_failure(context, client, f"the {kind} has ended: {ENDED}")
         # Both operations fail if the secret ID is destroyed before the token is stored.
         use: Op = CheckOp(stored.key, stored.version)
@@ -74,7 +74,7 @@ async def log_in(context: RequestContext, role_id: str, secret: str) -> IssuedTo
 
 def _count_failure(context: RequestContext, client: str, reason: str) -> ApiError:
     """Count a failed login, and return its error. Only the audit log receives the reason."""
-    limiter = context.service.limiter
+    limiter = context.node.limiter
     context.detail = reason
     limiter.record_failure(client, _monotonic_ms())
     # The address's own counter limits a client that tries many role IDs.

@@ -15,17 +15,17 @@ class _TokenPage(msgspec.Struct, frozen=True):
 
 async def describe_validity(context: RequestContext, name: str) -> list[str]:
     """Return a warning for each node that accepts the static token, or cannot be checked."""
-    service = context.service
+    node = context.node
     names_by_node: dict[str, list[str] | None] = {
-        service.node_id: list(service.authenticator.static_tokens.roles)
+        node.node_id: list(node.authenticator.static_tokens.roles)
     }
-    if peer_id := service.routing.peer_id:
+    if peer_id := node.routing.peer_id:
         names_by_node[peer_id] = await _fetch_peer_names(context)
     return [
-        f"{name} itself may still be valid on node {node}: check that node's tokens file"
+        f"{name} itself may still be valid on node {owner}: check that node's tokens file"
         if names is None
-        else f"{name} itself is still valid on node {node}: remove it from that node's tokens file"
-        for node, names in names_by_node.items()
+        else f"{name} itself is still valid on node {owner}: remove it from that node's tokens file"
+        for owner, names in names_by_node.items()
         if names is None or name in names
     ]
 
@@ -35,7 +35,7 @@ async def _fetch_peer_names(context: RequestContext) -> list[str] | None:
     authorization = context.headers["Authorization"]
     try:
         async with asyncio.timeout(PEER_TIMEOUT_S):
-            response = await context.service.peer_proxy.get("/tokens?limit=1", authorization)
+            response = await context.node.peer_proxy.get("/tokens?limit=1", authorization)
         return (
             None if response is None else msgspec.json.decode(response[1], type=_TokenPage).static
         )

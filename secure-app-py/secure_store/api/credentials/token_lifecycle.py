@@ -20,33 +20,18 @@ from secure_store.api.keys.operations import submit_write
 from secure_store.api.pipeline import access
 from secure_store.api.pipeline.request import RequestContext
 from secure_store.api.schemas import validate
-from secure_store.core.access.lineage import with_static_ids
+from secure_store.core.access.lineage import RoleSets, with_static_ids
 from secure_store.core.access.policy import Effect, check_role_name, find_effective_rule
 from secure_store.core.access.token_changes import PutToken
 from secure_store.core.access.tokens import TOKEN_PREFIX
 from secure_store.core.keyspace.plan import AddOp, Op, OperationFailedError, RenewOp, RevokeOp
+from secure_store.node.logins.token_settings import TokenSpec
 from secure_store.vendor.nodekit.http.errors import ApiError, Headers
 from secure_store.vendor.nodekit.observability.request_log import log_limit
-
-type Ceilings = tuple[tuple[str, ...], ...]
 
 MAX_CEILINGS = 8  # Limit on the distinct role sets among a token's ancestors.
 # The longest life of a token that an ordinary, never-expiring token creates.
 MAX_UNPRIVILEGED_TTL_MS = 24 * 3_600_000
-
-
-@dataclass(frozen=True, slots=True, kw_only=True)
-class TokenSpec:
-    """The requested properties of a new token. A duration of None means no limit."""
-
-    roles: tuple[str, ...]
-    name: str = ""
-    ttl_ms: int | None = None
-    renewable: bool = False
-    is_periodic: bool = False  # Whether every renewal grants exactly `ttl_ms`.
-    max_ttl_ms: int | None = None  # The longest total lifetime, including renewals.
-    uses: int | None = None
-    metadata: dict[str, str] = field(default_factory=dict)
 
 
 @dataclass(frozen=True, slots=True)
@@ -68,10 +53,10 @@ def validate_spec(spec: TokenSpec) -> None:
 
 def undefined_roles(context: RequestContext, roles: tuple[str, ...]) -> list[str]:
     """Return the roles that have no policy, and therefore grant nothing."""
-    return [role for role in roles if role not in context.service.view.policies.roles]
+    return [role for role in roles if role not in context.node.view.policies.roles]
 
 
-def delegated_ceilings(context: RequestContext, roles: tuple[str, ...]) -> Ceilings:
+def delegated_ceilings(context: RequestContext, roles: tuple[str, ...]) -> RoleSets:
     """Return the ceilings of a credential that the caller creates for `roles`, or raise a 403."""
     principal = context.principal
     if principal.uses_left >= 0:
@@ -85,17 +70,17 @@ def delegated_ceilings(context: RequestContext, roles: tuple[str, ...]) -> Ceili
     return ceilings
 
 
-def login_ceilings(context: RequestContext, roles: tuple[str, ...]) -> Ceilings:
+def login_ceilings(context: RequestContext, roles: tuple[str, ...]) -> RoleSets:
     """Return the ceilings that the caller leaves on the logins that it enables, or raise a 403."""
     return with_static_ids(delegated_ceilings(context, roles), context.principal.static_ids)
 
 
 def may_create_children(context: RequestContext) -> bool:
     """Return whether the caller may create child tokens, which only a `deny` rule prevents."""
-    principal, policies = context.principal, context.service.view.policies
+    principal, policies = context.principal, context.node.view.policies
     rules = (
         find_effective_rule(policies.rules(roles), "admin", "tokens")
-        for roles in context.service.authorizer.role_sets(principal)
+        for roles in context.node.authorizer.role_sets(principal)
     )
     return not any(rule is not None and rule.effect is Effect.DENY for rule in rules)
 
@@ -105,12 +90,12 @@ async def create_child(context: RequestContext, spec: TokenSpec) -> IssuedToken:
 
     Unless the caller may administer tokens, the child counts toward a quota and always expires.
     """
-    service, principal = context.service, context.principal
+    node, principal = context.node, context.principal
     parent, quota_owner = principal.accessor or principal.name, ""
-    if not service.authorizer.allows(principal, "admin", "tokens"):
+    if not node.authorizer.allows(principal, "admin", "tokens"):
         if not may_create_children(context):
             access.require(context, "admin", "tokens")
-        stored_parent = service.view.tokens.by_accessor.get(parent)
+        stored_parent = node.view.tokens.by_accessor.get(parent)
         quota_owner = (stored_parent.quota_owner if stored_parent else "") or principal.name
         if not principal.expires_ms:
             max_ttl_ms = min(spec.max_ttl_ms or MAX_UNPRIVILEGED_TTL_MS, MAX_UNPRIVILEGED_TTL_MS)
@@ -129,7 +114,7 @@ async def issue(
     spec: TokenSpec,
     *,
     parent: str,
-    ceilings: Ceilings,
+    ceilings: RoleSets,
     quota_owner: str,
     other_ops: tuple[Op, ...] = (),
 ) -> IssuedToken:
@@ -138,15 +123,15 @@ async def issue(
     Raises:
         OperationFailedError: The parent no longer exists, or one of `other_ops` failed.
     """
-    service = context.service
-    access.require_primary(service)
-    await service.writes.ensure_bootstrapped()
+    node = context.node
+    access.require_primary(node)
+    await node.writes.ensure_bootstrapped()
     secret, accessor = TOKEN_PREFIX + secrets.token_urlsafe(32), secrets.token_hex(8)
-    created_ms = service.clock.now_ms()
+    created_ms = node.clock.now_ms()
     ttl_ms = min(filter(None, (spec.ttl_ms, spec.max_ttl_ms)), default=0)
     token = PutToken(
         accessor=accessor,
-        token_hash=service.authenticator.new_token_hash(secret),
+        token_hash=node.authenticator.new_token_hash(secret),
         roles=spec.roles,
         name=spec.name,
         created_ms=created_ms,
@@ -164,15 +149,15 @@ async def issue(
     # An Idempotency-Key cannot be honored, because a replay could not return the secret.
     _, headers = await submit_write(context, (*other_ops, AddOp(token)), cache_response=False)
     # The stored token may expire sooner, because it cannot outlive its parent.
-    return IssuedToken(secret, service.view.tokens.by_accessor.get(accessor, token), headers)
+    return IssuedToken(secret, node.view.tokens.by_accessor.get(accessor, token), headers)
 
 
 async def renew(
     context: RequestContext, accessor: str, ttl_ms: int | None
 ) -> tuple[PutToken, Headers]:
     """Renew a token, and return it with the response headers. Raise a 400, 401 or 421."""
-    access.require_primary(context.service)
-    tokens = context.service.view.tokens
+    access.require_primary(context.node)
+    tokens = context.node.view.tokens
     token = tokens.by_accessor.get(accessor)
     if token is not None and not token.renewal_ms:
         detail = "create a new token before this one expires"
@@ -182,7 +167,7 @@ async def renew(
         _, headers = await submit_write(context, (RenewOp(accessor, ttl_ms),), cache_response=False)
     except OperationFailedError:  # The token expired or was revoked in the meantime.
         raise access.invalid_token_error() from None
-    renewed_token = context.service.view.tokens.by_accessor.get(accessor)
+    renewed_token = context.node.view.tokens.by_accessor.get(accessor)
     if renewed_token is None:
         raise access.invalid_token_error()
     return renewed_token, headers
@@ -204,7 +189,7 @@ async def revoke(context: RequestContext, accessor: str) -> Headers:
 
 def is_own_child(context: RequestContext, accessor: str) -> bool:
     """Return whether the caller has created this token without the permission to administer any."""
-    token, principal = context.service.view.tokens.by_accessor.get(accessor), context.principal
+    token, principal = context.node.view.tokens.by_accessor.get(accessor), context.principal
     parent = principal.accessor or principal.name
     return token is not None and token.parent == parent and bool(token.quota_owner)
 
@@ -214,7 +199,7 @@ def describe_revocation(context: RequestContext, accessor: str) -> None:
 
     An unknown accessor is left out, because the caller may have sent a token's secret by mistake.
     """
-    tokens = context.service.view.tokens
+    tokens = context.node.view.tokens
     context.key = f"token {accessor}" if accessor in tokens else "token"
     token = tokens.by_accessor.get(accessor)
     if token is not None:

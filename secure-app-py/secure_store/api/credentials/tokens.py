@@ -8,7 +8,7 @@ from operator import attrgetter
 import msgspec
 
 from secure_store.api.credentials import static_tokens, token_lifecycle
-from secure_store.api.credentials.token_lifecycle import IssuedToken, TokenSpec
+from secure_store.api.credentials.token_lifecycle import IssuedToken
 from secure_store.api.keys.operations import write
 from secure_store.api.pipeline import access
 from secure_store.api.pipeline.request import RequestContext, Response, encode_json, json_response
@@ -30,12 +30,13 @@ from secure_store.api.schemas import (
     read_json,
     validate_key,
 )
-from secure_store.api.service import Service
 from secure_store.core.access.lineage import FILE_PREFIX, role_names
 from secure_store.core.access.policy import VERBS, Effect
 from secure_store.core.access.token_changes import PutToken
 from secure_store.core.access.tokens import TOKEN_PREFIX
 from secure_store.core.keyspace.plan import OperationFailedError, RevokeOp
+from secure_store.node.logins.token_settings import TokenSpec
+from secure_store.node.node import StoreNode
 from secure_store.vendor.nodekit.http.errors import ApiError
 from secure_store.vendor.nodekit.http.json_body import convert_query
 
@@ -45,26 +46,24 @@ TOKEN_BATCH_SIZE = 1000  # Tokens to process before yielding to the event loop.
 def capabilities(context: RequestContext) -> Response:
     """Return the verbs that the caller may apply to a key, whether or not the key exists."""
     key = context.key = validate_key(convert_query(context.query(), KeyQuery).key)
-    verbs = [
-        verb for verb in VERBS if context.service.authorizer.allows(context.principal, verb, key)
-    ]
+    verbs = [verb for verb in VERBS if context.node.authorizer.allows(context.principal, verb, key)]
     return json_response(Capabilities(key, verbs))
 
 
 def whoami(context: RequestContext) -> Response:
     """Describe the caller's token and the dashboard sections that it may see."""
-    principal, allows = context.principal, context.service.authorizer.allows
-    policies = context.service.view.policies
+    principal, allows = context.principal, context.node.authorizer.allows
+    policies = context.node.view.policies
     may_write = all(
         any("write" in rule.verbs and rule.effect is Effect.ALLOW for rule in policies.rules(roles))
-        for roles in context.service.authorizer.role_sets(principal)
+        for roles in context.node.authorizer.role_sets(principal)
     )
     return json_response(
         Whoami(
-            context.service.node_id,
+            context.node.node_id,
             principal.name,
             principal.roles,
-            context.service.clock.to_unix_ms(principal.expires_ms) or None,
+            context.node.clock.to_unix_ms(principal.expires_ms) or None,
             Rights(
                 audit=allows(principal, "audit", "audit"),
                 policies=allows(principal, "admin", "policies"),
@@ -79,20 +78,20 @@ async def list_tokens(context: RequestContext) -> Response:
     """List all tokens, or one page of them if the query has a `limit`."""
     query = convert_query(context.query(), TokensQuery)
     access.require(context, "admin", "tokens")
-    service = context.service
+    node = context.node
     # Copy the tokens, because they can change while this handler yields to the event loop.
-    tokens, encoded_batches = tuple(service.view.tokens.by_accessor.values()), []
+    tokens, encoded_batches = tuple(node.view.tokens.by_accessor.values()), []
     if query.limit is not None:
-        return await _list_token_page(service, tokens, query.limit, query.after)
+        return await _list_token_page(node, tokens, query.limit, query.after)
     for batch in batched(tokens, TOKEN_BATCH_SIZE, strict=False):
-        rows = [_describe_token(service, each) for each in batch]
+        rows = [_describe_token(node, each) for each in batch]
         encoded_batches.append(encode_json(rows)[1:-1])  # Strip the brackets of the JSON array.
         await asyncio.sleep(0)
     return Response(b'{"tokens":[%s]}' % b",".join(encoded_batches))
 
 
 async def _list_token_page(
-    service: Service, tokens: tuple[PutToken, ...], limit: int, after: str
+    node: StoreNode, tokens: tuple[PutToken, ...], limit: int, after: str
 ) -> Response:
     page: list[PutToken] = []
     for batch in batched(tokens, TOKEN_BATCH_SIZE, strict=False):
@@ -100,15 +99,15 @@ async def _list_token_page(
         page = nsmallest(limit + 1, page + candidates, key=attrgetter("accessor"))
         await asyncio.sleep(0)
     next_accessor = page[limit - 1].accessor if len(page) > limit else None
-    rows = [_describe_token(service, token) for token in page[:limit]]
-    static = sorted(service.authenticator.static_tokens.roles)
+    rows = [_describe_token(node, token) for token in page[:limit]]
+    static = sorted(node.authenticator.static_tokens.roles)
     return json_response(
         {"tokens": rows, "total": len(tokens), "next": next_accessor, "static": static}
     )
 
 
-def _describe_token(service: Service, token: PutToken) -> dict[str, object]:
-    clock, tokens, ceilings = service.clock, service.view.tokens, token.ceilings
+def _describe_token(node: StoreNode, token: PutToken) -> dict[str, object]:
+    clock, tokens, ceilings = node.clock, node.view.tokens, token.ceilings
     if token.parent in tokens.by_accessor:  # An adoption changes only the oldest ancestor.
         ceilings += tokens.find_root(token.parent).ceilings
     return {
@@ -120,7 +119,7 @@ def _describe_token(service: Service, token: PutToken) -> dict[str, object]:
         "uses_left": None if token.uses_left < 0 else token.uses_left,
         "parent": token.parent or None,
         "limited_by": role_names(ceilings),
-        "ended": service.authenticator.has_token_ended(token),
+        "ended": node.authenticator.has_token_ended(token),
     }
 
 
@@ -158,7 +157,7 @@ def new_token_response(context: RequestContext, issued: IssuedToken) -> Response
     """Build the response that delivers a new token."""
     token = issued.token
     undefined_roles = token_lifecycle.undefined_roles(context, token.roles) or msgspec.UNSET
-    expires_ms = context.service.clock.to_unix_ms(token.expires_ms)
+    expires_ms = context.node.clock.to_unix_ms(token.expires_ms)
     body = TokenMade("ok", issued.secret, token.accessor, expires_ms or None, undefined_roles)
     return json_response(body, issued.headers)
 
@@ -169,7 +168,7 @@ async def renew_self(context: RequestContext) -> Response:
     if not context.principal.expires_ms:
         return json_response(TokenRenewed("ok", None))
     token, headers = await token_lifecycle.renew(context, context.principal.accessor, body.ttl_ms)
-    expires_ms = context.service.clock.to_unix_ms(token.expires_ms)
+    expires_ms = context.node.clock.to_unix_ms(token.expires_ms)
     return json_response(TokenRenewed("ok", expires_ms), headers)
 
 
@@ -202,7 +201,7 @@ async def revoke_token(context: RequestContext) -> Response:
 async def _revoke_descendants(context: RequestContext, name: str) -> Response:
     """Revoke the descendants of a static token, and report where that token remains valid."""
     # A token that was just removed from the file must not create children after this write.
-    context.service.reload_access_files(settle=False)
+    context.node.reload_access_files(settle=False)
     cached_body = encode_json(TokenRevoked("ok", name))
     try:
         response = await write(context, (RevokeOp(name),), lambda _: cached_body)

@@ -14,7 +14,6 @@ from cryptography.hazmat.primitives.ciphers.aead import AESGCM
 
 from secure_store.api.pipeline.access import VALUE_REMOVED
 from secure_store.api.pipeline.request import encode_json
-from secure_store.api.service import Service
 from secure_store.core.keyspace.large_values import (
     UPLOADING,
     Manifest,
@@ -30,6 +29,7 @@ from secure_store.core.keyspace.plan import (
     SetOp,
     Write,
 )
+from secure_store.node.node import StoreNode
 from secure_store.vendor.nodekit.http.errors import ApiError
 
 CHUNK_BYTES = 128 << 10
@@ -41,7 +41,7 @@ def compress(text: bytes) -> bytes:
     return zlib.compress(text, level=1)
 
 
-async def upload(service: Service, key: str, compressed: bytes) -> tuple[Op, ...]:
+async def upload(node: StoreNode, key: str, compressed: bytes) -> tuple[Op, ...]:
     """Store the chunks of a value, and return the operations that make it the value of `key`.
 
     If the caller never performs these operations, the chunks are removed after a few minutes.
@@ -49,34 +49,34 @@ async def upload(service: Service, key: str, compressed: bytes) -> tuple[Op, ...
     offsets = range(0, len(compressed), CHUNK_BYTES)
     manifest = Manifest(secrets.token_hex(16), len(offsets), AESGCM.generate_key(256))
     cipher, tracker = AESGCM(manifest.chunk_key), upload_key(manifest.upload_id)
-    await _write(service, SetOp(tracker, encode_json(key)))
+    await _write(node, SetOp(tracker, encode_json(key)))
     for index, offset in enumerate(offsets):
         chunk = cipher.encrypt(_nonce(index), compressed[offset : offset + CHUNK_BYTES], None)
         chunk_key = f"{chunks_prefix(manifest.upload_id)}{index}"
-        await _write(service, CheckOp(tracker, UPLOADING), SetOp(chunk_key, encode_json(chunk)))
+        await _write(node, CheckOp(tracker, UPLOADING), SetOp(chunk_key, encode_json(chunk)))
     return SetOp(tracker, encode_json(key), expected=UPLOADING), SetOp(key, manifest.encode())
 
 
-async def _write(service: Service, *ops: Op) -> None:
+async def _write(node: StoreNode, *ops: Op) -> None:
     try:
-        await service.writes.write(Write(ops, lambda _: b""))
+        await node.writes.write(Write(ops, lambda _: b""))
     except OperationFailedError, OutcomeUnknownError:
         # The value itself is unchanged, whatever becomes of this write.
         raise ApiError(503, "The upload was interrupted", definite=True) from None
 
 
-async def resolve(service: Service, text: bytes) -> bytes:
+async def resolve(node: StoreNode, text: bytes) -> bytes:
     """Return the JSON text that a stored value stands for, which is `text` unless it is large."""
     manifest = parse_manifest(text)
     if manifest is None:
         return text
-    return await service.large_reads.read(text, partial(_load, service, manifest))
+    return await node.large_reads.read(text, partial(_load, node, manifest))
 
 
-async def _load(service: Service, manifest: Manifest) -> bytes:
+async def _load(node: StoreNode, manifest: Manifest) -> bytes:
     chunks = []
     for index in range(manifest.chunk_count):
-        chunk = service.view.value(f"{chunks_prefix(manifest.upload_id)}{index}", 1)
+        chunk = node.view.value(f"{chunks_prefix(manifest.upload_id)}{index}", 1)
         if chunk is None:
             raise ApiError(503, VALUE_REMOVED, definite=True)
         chunks.append(chunk)

@@ -44,7 +44,6 @@ from secure_store.api.schemas import (
     validate_key,
     validate_prefix,
 )
-from secure_store.api.service import Service
 from secure_store.core.access.policy import Verb
 from secure_store.core.keyspace.idempotency import strip_value
 from secure_store.core.keyspace.large_values import MANIFEST_MARK
@@ -61,6 +60,7 @@ from secure_store.core.keyspace.plan import (
     Write,
     WriteResult,
 )
+from secure_store.node.node import StoreNode
 from secure_store.vendor.nodekit.http.errors import ApiError, Headers
 from secure_store.vendor.nodekit.http.json_body import convert_query
 from secure_store.vendor.nodekit.http.request import unquote_utf8
@@ -92,16 +92,16 @@ def get(context: RequestContext) -> Response | Awaitable[Response]:
         query = convert_query(context.query(), GetQuery)
         key, version = validate_key(query.key), query.version
     context.key = key
-    service = context.service
+    node = context.node
     access.require(context, "read", key)
     access.check_read_from(context)
-    if service.reader.has_unconfirmed_writes():
+    if node.reader.has_unconfirmed_writes():
         return _get_when_decided(context, key, version)
     return _read_value(context, key, version)
 
 
 async def _get_when_decided(context: RequestContext, key: str, version: int | None) -> Response:
-    await context.service.reader.wait_until_decided(key)
+    await context.node.reader.wait_until_decided(key)
     response = _read_value(context, key, version)
     return response if isinstance(response, Response) else await response
 
@@ -109,8 +109,8 @@ async def _get_when_decided(context: RequestContext, key: str, version: int | No
 def _read_value(
     context: RequestContext, key: str, requested_version: int | None
 ) -> Response | Awaitable[Response]:
-    context.service.metrics.gets += 1
-    stored = context.service.reader.read(key, requested_version)
+    context.node.metrics.gets += 1
+    stored = context.node.reader.read(key, requested_version)
     if stored is None:
         raise not_found()
     version, text = stored
@@ -123,14 +123,14 @@ def _read_value(
         raise PreconditionFailedError(version)
     if text.startswith(MANIFEST_MARK):
         context.value_read = key, version, text  # Only a large value waits after it was read.
-        return _read_large_value(context.service, key, text, headers)
+        return _read_large_value(context.node, key, text, headers)
     return Response(_VALUE_TEMPLATE % (encode_json(key), text), 200, headers)
 
 
 async def _read_large_value(
-    service: Service, key: str, manifest: bytes, headers: Headers
+    node: StoreNode, key: str, manifest: bytes, headers: Headers
 ) -> Response:
-    text = await large_values.resolve(service, manifest)
+    text = await large_values.resolve(node, manifest)
     return Response(_VALUE_TEMPLATE % (encode_json(key), text), 200, headers)
 
 
@@ -250,16 +250,16 @@ async def submit_write(
         ignore_missing: Whether to skip operations on missing keys or versions.
         key: The key that `If-Match` and `If-None-Match` refer to.
     """
-    service = context.service
+    node = context.node
     conditions = parse_conditions(context, key)
-    access.require_primary(service)
+    access.require_primary(node)
     idempotency = None
     if cache_response and (idempotency_key := _read_idempotency_key(context)):
-        if service.view.token_key is None:  # The scope hash needs that key.
-            await service.writes.ensure_bootstrapped()
+        if node.view.token_key is None:  # The scope hash needs that key.
+            await node.writes.ensure_bootstrapped()
         idempotency = _build_idempotency(context, idempotency_key, has_conditions=bool(conditions))
     try:
-        result = await service.writes.write(
+        result = await node.writes.write(
             Write(
                 ops,
                 render,
@@ -314,14 +314,14 @@ def _read_idempotency_key(context: RequestContext) -> str | None:
 
 
 def _build_idempotency(context: RequestContext, key: str, *, has_conditions: bool) -> Idempotency:
-    service, condition_bytes = context.service, b""
+    node, condition_bytes = context.node, b""
     if has_conditions:
         headers = [context.headers.get(name, "") for name in (IF_MATCH, IF_NONE_MATCH)]
         condition_bytes = "\0".join(headers).encode()
     path = unquote_utf8(context.target.partition("?")[0])
     request_hash = hashlib.sha256(path.encode() + b"\0" + context.body + condition_bytes).digest()
-    expires_ms = service.clock.now_ms() + IDEMPOTENCY_TTL_MS
-    hasher, principal_name = service.authenticator.scope_hasher(), context.principal.name
+    expires_ms = node.clock.now_ms() + IDEMPOTENCY_TTL_MS
+    hasher, principal_name = node.authenticator.scope_hasher(), context.principal.name
     scope_hashes = partial(hasher.hash, principal_name, key)
     if (numbered := parse_key(key)) is None:
         name, number = scope_hashes().grouped, 0
@@ -334,12 +334,12 @@ async def list_keys(context: RequestContext) -> Response:
     """List the keys under a prefix that the caller may see."""
     query = convert_query(context.query(), ListQuery)
     prefix = context.key = validate_prefix(query.prefix, "prefix")
-    after = context.service.reader.cursor_key(query.after)
+    after = context.node.reader.cursor_key(query.after)
     if after is None:
         after = validate_prefix(query.after, "after")
     access.check_read_from(context)
-    await context.service.reader.wait_until_decided(prefix, prefix=True)
-    listing = context.service.reader.list_keys(context.principal, prefix, after, query.limit)
+    await context.node.reader.wait_until_decided(prefix, prefix=True)
+    listing = context.node.reader.list_keys(context.principal, prefix, after, query.limit)
     return json_response(listing, context.read_headers())
 
 
@@ -349,12 +349,12 @@ async def history(context: RequestContext) -> Response:
     key = context.key = validate_key(query.key)
     access.require(context, "read", key)
     access.check_read_from(context)
-    await context.service.reader.wait_until_decided(key)
-    versions = context.service.reader.history(key)
+    await context.node.reader.wait_until_decided(key)
+    versions = context.node.reader.history(key)
     if versions is None:
         raise not_found()
     body: dict[str, object] = {"key": key, "versions": versions}
-    state = context.service.view.state(key)
+    state = context.node.view.state(key)
     if state is not None and state.settings is not None and state.settings.ttl_ms:
         body["default_ttl_ms"] = state.settings.ttl_ms
     return json_response(body, context.read_headers())

@@ -12,11 +12,11 @@ from collections.abc import Iterable, Mapping
 from urllib.parse import parse_qsl
 
 from secure_store.api.pipeline.request import ANONYMOUS, RequestContext
-from secure_store.api.service import Service
 from secure_store.core.access.policy import Effect, Verb
 from secure_store.core.access.tokens import Principal
 from secure_store.core.keyspace.changes import AuditInfo
 from secure_store.core.keyspace.plan import OperationFailedError, UseTokenOp, Write
+from secure_store.node.node import StoreNode
 from secure_store.vendor.nodekit.http.auth import FORBIDDEN, UNAUTHORIZED
 from secure_store.vendor.nodekit.http.errors import ApiError
 
@@ -44,7 +44,7 @@ def authenticate(context: RequestContext) -> None:
     token = request_token(context)
     if not token:
         raise ApiError(401, UNAUTHORIZED, headers={"WWW-Authenticate": REALM})
-    authenticator = context.service.authenticator
+    authenticator = context.node.authenticator
     principal = authenticator.authenticate(token) if len(token) <= MAX_TOKEN_CHARACTERS else None
     if principal is None:
         raise _count_invalid_token(context)
@@ -81,8 +81,8 @@ def _invalid_request_error(error: str) -> ApiError:
 
 def _count_invalid_token(context: RequestContext) -> ApiError:
     """Count an invalid token. Return a 401, or a 429 if the client has sent too many."""
-    service = context.service
-    wait_ms = service.limiter.record_failure(context.remote, time.monotonic_ns() // 1_000_000)
+    node = context.node
+    wait_ms = node.limiter.record_failure(context.remote, time.monotonic_ns() // 1_000_000)
     if not wait_ms:
         return invalid_token_error()
     return throttled_error(TOO_MANY_INVALID_TOKENS, wait_ms)
@@ -103,9 +103,9 @@ async def consume_token_use(context: RequestContext) -> None:
             have consumed the last use.
     """
     principal, context.principal = context.principal, ANONYMOUS
-    require_primary(context.service)
+    require_primary(context.node)
     try:
-        await context.service.writes.write(Write((UseTokenOp(principal.accessor),), lambda _: b""))
+        await context.node.writes.write(Write((UseTokenOp(principal.accessor),), lambda _: b""))
     except OperationFailedError:
         raise _count_invalid_token(context) from None
     context.principal = principal
@@ -114,7 +114,7 @@ async def consume_token_use(context: RequestContext) -> None:
 
 def require(context: RequestContext, verb: Verb, key: str) -> None:
     """Raise a 403 unless the principal may perform `verb` on `key`."""
-    authorizer, principal = context.service.authorizer, context.principal
+    authorizer, principal = context.node.authorizer, context.principal
     if not authorizer.allows(principal, verb, key):
         authorizer.log_denied(principal, verb, key)
         error = forbidden_error()
@@ -126,7 +126,7 @@ def require(context: RequestContext, verb: Verb, key: str) -> None:
 
 def require_writer(context: RequestContext) -> None:
     """Raise a 403 unless the principal's roles allow some change."""
-    rules = context.service.view.policies.rules(context.principal.roles)
+    rules = context.node.view.policies.rules(context.principal.roles)
     verbs = {verb for rule in rules if rule.effect is Effect.ALLOW for verb in rule.verbs}
     if verbs <= {"read", "list", "audit"}:
         raise forbidden_error()
@@ -134,7 +134,7 @@ def require_writer(context: RequestContext) -> None:
 
 def reject_escalation(context: RequestContext, role_sets: Iterable[tuple[str, ...]]) -> None:
     """Raise a 403 if any of these sets of roles allows something that the principal may not do."""
-    authorizer = context.service.authorizer
+    authorizer = context.node.authorizer
     if any(authorizer.would_escalate(context.principal, roles) for roles in role_sets):
         raise forbidden_error(ESCALATION)
 
@@ -145,14 +145,14 @@ def reauthorize(context: RequestContext, *, at_head: bool = False) -> None:
     Raise a 503 if the value that it has read is no longer readable. If `at_head` is true, undecided
     records count too.
     """
-    service, principal = context.service, context.principal
-    if not service.authenticator.is_still_valid(principal, at_head=at_head):
+    node, principal = context.node, context.principal
+    if not node.authenticator.is_still_valid(principal, at_head=at_head):
         raise invalid_token_error()
     for verb, key in context.permissions:
-        if not service.authorizer.allows(principal, verb, key, at_head=at_head):
-            service.authorizer.log_denied(principal, verb, key)
+        if not node.authorizer.allows(principal, verb, key, at_head=at_head):
+            node.authorizer.log_denied(principal, verb, key)
             raise forbidden_error()
-    if context.value_read and not service.reader.is_readable(*context.value_read, at_head=at_head):
+    if context.value_read and not node.reader.is_readable(*context.value_read, at_head=at_head):
         raise ApiError(503, VALUE_REMOVED, definite=True)
 
 
@@ -164,24 +164,24 @@ def forbidden_error(reason: str = "") -> ApiError:
     return ApiError(403, FORBIDDEN, headers={"WWW-Authenticate": challenge})
 
 
-def require_primary(service: Service) -> None:
+def require_primary(node: StoreNode) -> None:
     """Raise a 421 on a replica."""
-    if not service.routing.accepts_writes():
-        raise not_primary_error(service)
+    if not node.routing.accepts_writes():
+        raise not_primary_error(node)
 
 
 def check_read_from(context: RequestContext) -> None:
     """Raise a 421 on a replica if the request has the header `X-Read-From: primary`."""
     if context.headers.get("X-Read-From") == "primary":
-        require_primary(context.service)
+        require_primary(context.node)
 
 
-def not_primary_error(service: Service) -> ApiError:
+def not_primary_error(node: StoreNode) -> ApiError:
     """Build the 421 that directs a client to the primary."""
-    routing = service.routing
+    routing = node.routing
     error = ApiError(421, "Not the primary", primary=routing.primary_url())
     if not (routing.accepts_writes() or routing.connected_primary_url()):
-        error.details["detail"] = service.health.explain_missing_primary()
+        error.details["detail"] = node.health.explain_missing_primary()
     return error
 
 
@@ -208,24 +208,24 @@ def audit_request(
     if context.is_audited:
         return None
     context.is_audited = True
-    service = context.service
-    service.metrics.unauthenticated += status == 401
-    service.metrics.forbidden += status == 403
+    node = context.node
+    node.metrics.unauthenticated += status == 401
+    node.metrics.forbidden += status == 403
     if status == 401:
-        service.authorizer.log_unauthenticated(context.action)
-    if status == 503 and service.audit.unavailable_reason() is not None:
-        service.metrics.audit_refusals += 1
-        service.audit.count_rejection()
+        node.authorizer.log_unauthenticated(context.action)
+    if status == 503 and node.audit.unavailable_reason() is not None:
+        node.metrics.audit_refusals += 1
+        node.audit.count_rejection()
         return None
-    principal, key = context.principal, service.audit_access.audit_key(context.key)
+    principal, key = context.principal, node.audit_access.audit_key(context.key)
     who, name, roles = principal.name, principal.token_name, ",".join(principal.roles)
     if status == 200 and not is_write:
-        service.audit.append_read(
+        node.audit.append_read(
             context.action, context.remote, context.request_id, who, key, name, roles
         )
         return None
     outcome = audit_outcome(status)
-    return service.audit.append(
+    return node.audit.append(
         context.action,
         addr=context.remote,
         outcome=outcome,
@@ -250,7 +250,7 @@ async def wait_for_audit(
     try:
         await durable  # The audit log fails this future if the disk fails or hangs.
     except Exception as e:
-        context.service.metrics.audit_refusals += 1
+        context.node.metrics.audit_refusals += 1
         error = audit_unavailable_error()
         error.details["definite"] = audit_outcome(status) != "allowed"
         raise error from e
@@ -258,12 +258,12 @@ async def wait_for_audit(
 
 def build_audit_info(context: RequestContext) -> AuditInfo:
     """Return the audit data to include in a write's log record."""
-    service = context.service
+    node = context.node
     return AuditInfo(
-        service.node_id,
+        node.node_id,
         context.action,
         context.remote,
-        service.audit_access.audit_key(context.key),
+        node.audit_access.audit_key(context.key),
         context.request_id,
         time.time_ns() // 1_000_000,
         context.principal.name,
@@ -275,7 +275,7 @@ def build_audit_info(context: RequestContext) -> AuditInfo:
 
 def audit_peer_stream(context: RequestContext) -> None:
     """Audit a replication stream that has ended. Its sender had the peer's pinned certificate."""
-    context.principal = Principal(f"node:{context.service.routing.peer_id or 'peer'}", ())
+    context.principal = Principal(f"node:{context.node.routing.peer_id or 'peer'}", ())
     audit_request(context, 101)
 
 
@@ -284,14 +284,14 @@ def audit_disconnect(context: RequestContext) -> None:
     if context.is_audited:
         return
     context.is_audited = True
-    context.service.audit.append(
+    context.node.audit.append(
         context.action,
         addr=context.remote,
         outcome="unknown",
         request_id=context.request_id,
         status=499,
         who=context.principal.name,
-        key=context.service.audit_access.audit_key(context.key),
+        key=context.node.audit_access.audit_key(context.key),
         name=context.principal.token_name,
         roles=",".join(context.principal.roles),
     )

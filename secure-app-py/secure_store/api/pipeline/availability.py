@@ -5,10 +5,9 @@ takes a 404 to mean that nothing is deployed. It responds with 503, as a sealed 
 """
 
 from secure_store.api.pipeline import access
-from secure_store.api.pipeline.error_mapping import RETRY_HEADERS
 from secure_store.api.pipeline.forwarding import is_always_forwarded
 from secure_store.api.pipeline.request import RequestContext
-from secure_store.api.service import Availability
+from secure_store.node.results import RETRY_HEADERS, Availability
 from secure_store.vendor.nodekit.http.errors import ApiError
 from secure_store.vendor.nodekit.http.health import not_ready
 from secure_store.vendor.nodekit.http.routes import Route
@@ -21,7 +20,7 @@ def admit(route: Route, context: RequestContext) -> None:
         ApiError: 400, 401 or 429 for a bad token, 421 if only the primary can serve the request,
             or 503 if this node cannot serve it now.
     """
-    availability = context.service.routing.availability()
+    availability = context.node.routing.availability()
     if route.permission is not None:
         try:
             access.authenticate(context)
@@ -30,13 +29,13 @@ def admit(route: Route, context: RequestContext) -> None:
             if e.status == 400 or not has_credentials or availability is Availability.SERVING:
                 raise
             # The token may be valid elsewhere.
-            raise not_ready(context.service.routing.describe_availability()) from None
+            raise not_ready(context.node.routing.describe_availability()) from None
     if is_always_forwarded(route):  # Decide this before a large body is parsed.
-        access.require_primary(context.service)
+        access.require_primary(context.node)
     if availability is Availability.SERVING or route.is_node_specific or not route.needs_data:
         return
     if route.is_write or context.headers.get("X-Read-From") == "primary":
-        access.require_primary(context.service)
+        access.require_primary(context.node)
     if availability is Availability.CONFLICT and route.is_write:
-        raise ApiError(503, context.service.routing.conflict(), headers=RETRY_HEADERS)
-    raise not_ready(context.service.routing.describe_availability())
+        raise ApiError(503, context.node.routing.conflict(), headers=RETRY_HEADERS)
+    raise not_ready(context.node.routing.describe_availability())

@@ -6,20 +6,19 @@ In a 503 response, `definite` is true if the request certainly had no effect.
 from typing import Any
 
 from secure_store.api.pipeline.access import not_primary_error
-from secure_store.api.service import PromotionRejectedError, Service
 from secure_store.core.access.policy import PolicyError
 from secure_store.core.keyspace import kv, plan
 from secure_store.core.keyspace.token_capacity import LimitExceededError
 from secure_store.core.replication.admission import NO_REPLICA
 from secure_store.core.replication.lease import NO_LEASE
 from secure_store.core.replication.pair import REPLICA_TIMED_OUT
+from secure_store.node.node import StoreNode
+from secure_store.node.results import RETRY_HEADERS, PromotionRejectedError
 from secure_store.vendor.nodekit.http.errors import ApiError
 from secure_store.vendor.nodekit.sessions import SupersededError
 
-RETRY_HEADERS = {"Retry-After": "1"}
 
-
-def to_api_error(error: Exception, service: Service) -> ApiError | None:
+def to_api_error(error: Exception, node: StoreNode) -> ApiError | None:
     """Return the HTTP error for an exception, or None if the exception is unexpected."""
     match error:
         case ApiError():
@@ -31,11 +30,11 @@ def to_api_error(error: Exception, service: Service) -> ApiError | None:
         case plan.PreconditionFailedError():
             return ApiError(412, "Precondition failed", current_version=error.current)
         case plan.WriteRejectedError() if error.not_primary:
-            return not_primary_error(service)
+            return not_primary_error(node)
         case plan.WriteRejectedError():
-            return _write_error(error.reason, service, is_definite=True)
+            return _write_error(error.reason, node, is_definite=True)
         case plan.OutcomeUnknownError():
-            return _write_error(str(error), service, is_definite=False)
+            return _write_error(str(error), node, is_definite=False)
         case plan.IdempotencyKeyReusedError():
             return ApiError(422, "Idempotency-Key was used for another request")
         case SupersededError():
@@ -45,9 +44,9 @@ def to_api_error(error: Exception, service: Service) -> ApiError | None:
             return ApiError(507, str(error), detail=error.remedy)
         case PolicyError():
             return ApiError(400, "Invalid field", detail=str(error))
-        case _ if service.disk.report_error(error):
-            service.metrics.damaged_reads += 1
-            if service.disk.can_repair():  # The other node is about to serve the request.
+        case _ if node.disk.report_error(error):
+            node.metrics.damaged_reads += 1
+            if node.disk.can_repair():  # The other node is about to serve the request.
                 return ApiError(503, "Stored data is damaged", headers=RETRY_HEADERS, definite=True)
             return ApiError(500, "Stored data is damaged")
         case PromotionRejectedError():
@@ -63,12 +62,12 @@ def to_api_error(error: Exception, service: Service) -> ApiError | None:
             return None
 
 
-def _write_error(message: str, service: Service, *, is_definite: bool) -> ApiError:
+def _write_error(message: str, node: StoreNode, *, is_definite: bool) -> ApiError:
     error = ApiError(503, message, headers=RETRY_HEADERS, definite=is_definite)
     if message.startswith((NO_REPLICA, REPLICA_TIMED_OUT)):
-        error.details["reason"] = service.routing.explain_missing_replica()
+        error.details["reason"] = node.routing.explain_missing_replica()
     elif message == NO_LEASE:  # The lease has expired while the write was waiting.
-        error.details["reason"] = service.routing.describe_availability()
+        error.details["reason"] = node.routing.describe_availability()
     return error
 
 

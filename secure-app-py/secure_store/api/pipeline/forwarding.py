@@ -58,7 +58,7 @@ def restore_caller(context: RequestContext) -> None:
     """Replace the request's address with the real caller's, if the peer has forwarded it."""
     header = context.headers.get("Forwarded")
     if header is not None and (match := _FORWARDED.fullmatch(header)):
-        expected_mac = context.service.authenticator.forwarding_mac(match[1])
+        expected_mac = context.node.authenticator.forwarding_mac(match[1])
         if expected_mac is not None and hmac.compare_digest(expected_mac, match[2]):
             context.remote = match[1]
 
@@ -74,7 +74,7 @@ def should_forward(route: Route, context: RequestContext, error: ApiError) -> bo
     A forwarded request is never forwarded again, because both nodes may be replicas for a moment.
     """
     headers = context.headers
-    is_behind_nat = bool(context.service.routing.nat.internal_addr)
+    is_behind_nat = bool(context.node.routing.nat.internal_addr)
     default = "true" if is_behind_nat and not route.is_node_specific else "false"
     return (
         error.status == 421
@@ -87,7 +87,7 @@ async def forward(context: RequestContext, method: str) -> Response:
     """Forward a request to the primary and return its response, or raise a 503."""
     context.action = f"forward/{context.action}"
     headers = _build_headers(context)
-    async with context.service.forwarder.request(
+    async with context.node.forwarder.request(
         method, context.target, headers, context.body
     ) as response:
         return await _read_response(response)
@@ -100,7 +100,7 @@ async def forward_stream(context: RequestContext, request: web.BaseRequest) -> w
     stream = web.StreamResponse(headers=request[COMMON_HEADERS])
     stream.content_type = "text/event-stream"
     try:
-        async with context.service.forwarder.request(
+        async with context.node.forwarder.request(
             request.method, context.target, headers, b""
         ) as response:
             if response.status != 200:
@@ -130,7 +130,7 @@ def _build_headers(context: RequestContext) -> Mapping[str, str]:
     if content_type := context.headers.get("Content-Type"):
         # A node of 0.8.0 would decode the body with the declared charset, which this one ignores.
         headers["Content-Type"] = content_type.partition(";")[0]
-    mac = context.service.authenticator.forwarding_mac(context.remote)
+    mac = context.node.authenticator.forwarding_mac(context.remote)
     if mac is None:
         raise _retry_error("Primary is not reached")
     headers["Forwarded"] = f'for="{context.remote}";mac={mac}'

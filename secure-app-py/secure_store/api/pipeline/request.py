@@ -6,9 +6,9 @@ from dataclasses import dataclass
 import msgspec
 from aiohttp import web
 
-from secure_store.api.service import Service
 from secure_store.core.access.policy import Verb
 from secure_store.core.access.tokens import Principal
+from secure_store.node.node import StoreNode
 from secure_store.vendor.nodekit.http.errors import JSON, ApiError, Headers
 from secure_store.vendor.nodekit.http.request import parse_query
 
@@ -42,19 +42,19 @@ class RequestContext:
         "headers",
         "is_audited",
         "key",
+        "node",
         "path_params",
         "permissions",
         "principal",
         "remote",
         "request_id",
-        "service",
         "target",
         "value_read",
     )
 
     def __init__(
         self,
-        service: Service,
+        node: StoreNode,
         action: str,
         target: str,
         headers: Mapping[str, str],
@@ -62,7 +62,7 @@ class RequestContext:
         request_id: str,
         dialect: Dialect | None = None,
     ) -> None:
-        self.service = service
+        self.node = node
         self.action = action  # The audit action.
         self.target = target  # The raw path and query.
         self.headers = headers
@@ -86,23 +86,23 @@ class RequestContext:
 
     def read_value(self, key: str, version: int | None) -> tuple[int, bytes] | None:
         """Call `KeyReader.read` for the value on which the response or a write will be based."""
-        stored = self.service.reader.read(key, version)
+        stored = self.node.reader.read(key, version)
         self.value_read = None if stored is None else (key, *stored)
         return stored
 
     def is_external(self) -> bool:
         """Return whether the client cannot use the nodes' advertised addresses."""
-        nat = self.service.routing.nat
+        nat = self.node.routing.nat
         return bool(nat.internal_addr) and nat.is_external(self.headers.get("Host", ""))
 
     def peer_headers(self) -> Headers:
         """Return the header that names the other node. Only clients with a valid token get it."""
         is_eligible = self.dialect is None and self.principal is not ANONYMOUS
-        return self.service.routing.peer_headers() if is_eligible and not self.is_external() else ()
+        return self.node.routing.peer_headers() if is_eligible and not self.is_external() else ()
 
     def read_headers(self) -> Headers:
         """Return the headers for a read response, which indicate degraded replication."""
-        return DEGRADED if self.service.routing.is_degraded() else ()
+        return DEGRADED if self.node.routing.is_degraded() else ()
 
 
 @dataclass(frozen=True, slots=True)

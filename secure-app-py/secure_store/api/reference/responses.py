@@ -12,10 +12,10 @@ from typing import Annotated, Literal
 import msgspec
 from msgspec import UNSET, Meta, UnsetType
 
-from secure_store.api.service import Listing as Listing
-from secure_store.api.service import VersionInfo
 from secure_store.core.access.policy import Rule, Verb
 from secure_store.core.replication.messages import Mode, Role
+from secure_store.node.results import Listing as Listing
+from secure_store.node.results import VersionInfo
 from secure_store.vendor.nodekit.lifecycle.facts import DirectoryStatus
 
 type Count = Annotated[int, Meta(ge=0)]

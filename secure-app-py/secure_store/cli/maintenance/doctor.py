@@ -43,7 +43,8 @@ from secure_store.core.access.token_changes import PutToken
 from secure_store.core.audit import VerifyCode, verify
 from secure_store.core.replication.effects import DurableState
 from secure_store.core.replication.messages import Role
-from secure_store.node import master_key_monitor, role_monitor
+from secure_store.node import master_key_monitor
+from secure_store.node.logins import role_monitor
 from secure_store.storage.audit.audit_archive import read_start_marker
 from secure_store.storage.audit.audit_files import entries_after, raw_lines, segments
 from secure_store.storage.backup import BackupError, read_manifest

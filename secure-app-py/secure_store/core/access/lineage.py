@@ -9,7 +9,7 @@ the same name has another ID. A credential without static ancestors descends fro
 
 The last set of a credential's ceilings lists the name and the ID of each static ancestor. Release
 0.8.0 reads only the names, and passes the IDs on as names of unknown tokens. A name without an ID
-comes from such a release, and serves as the ID until `node/credential_upgrade.py` has added one.
+comes from such a release, and serves as the ID until `node/logins/upgrade.py` has added one.
 """
 
 import hashlib

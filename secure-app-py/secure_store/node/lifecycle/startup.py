@@ -9,11 +9,11 @@ from functools import partial
 from msgspec.structs import replace
 
 from secure_store import __version__
-from secure_store.api.pipeline.error_mapping import RETRY_HEADERS
 from secure_store.config import Config, ConfigError
 from secure_store.core.replication.messages import Role
 from secure_store.node.lifecycle.directory import Directory
 from secure_store.node.lifecycle.proof import LogFacts
+from secure_store.node.results import RETRY_HEADERS
 from secure_store.node.signals import install_sighup_handler
 from secure_store.storage.audit.audit_files import segments
 from secure_store.storage.data_dir import stored_identity

@@ -34,7 +34,7 @@ Readers elsewhere:
   from `response_expiry.py`.
 * 0.5.0: a deleted policy with rules before its marker. `core.keyspace.changes.PutPolicy`
   ignores them.
-* Up to 0.8.0: credentials that name a static ancestor without its ID. `node/credential_upgrade.py`
+* Up to 0.8.0: credentials that name a static ancestor without its ID. `node/logins/upgrade.py`
   adds the ID.
 
 Fields that were added to a stored struct have defaults there.

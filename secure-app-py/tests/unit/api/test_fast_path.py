@@ -13,13 +13,13 @@ from typing import Any
 
 import pytest
 
-from secure_store.api.pipeline.app import SecureApi
-from secure_store.api.service import Availability
+from secure_store.api.app import SecureApi
 from secure_store.config import parse
 from secure_store.core.access.limiter import MAX_INVALID, AuthFailureLimiter
 from secure_store.core.access.tokens import Principal
 from secure_store.core.keyspace.kv import CorruptDataError
 from secure_store.metrics import Metrics
+from secure_store.node.results import Availability
 from secure_store.vendor.nodekit.config.nat import NO_NAT
 from secure_store.vendor.nodekit.http.request import Request
 from secure_store.vendor.nodekit.http.server import MAX_BODY_BYTES, HttpServer
@@ -69,7 +69,7 @@ class StubAudit:
         self.appended.set()
 
 
-class StubService:
+class StubNode:
     """A fake node that is also each of its parts.
 
     The key "a" exists, "no" is forbidden and "broken" is corrupt.
@@ -152,8 +152,8 @@ class StubService:
 class RunningServer:
     """A handle on the server. `aiohttp_requests` counts the requests that left the fast path."""
 
-    def __init__(self, service: StubService, port: int) -> None:
-        self.service, self.port, self.aiohttp_requests = service, port, 0
+    def __init__(self, node: StubNode, port: int) -> None:
+        self.node, self.port, self.aiohttp_requests = node, port, 0
 
     async def open(self) -> tuple[asyncio.StreamReader, asyncio.StreamWriter]:
         return await asyncio.open_connection("127.0.0.1", self.port)
@@ -180,10 +180,10 @@ async def read_response(reader: asyncio.StreamReader) -> tuple[str, bytes]:
 
 @asynccontextmanager
 async def run_server() -> AsyncIterator[RunningServer]:
-    service = StubService()
+    node = StubNode()
     config = parse(["--id=nodeA", "--addr=127.0.0.1:1"])
     listening = socket.create_server(("127.0.0.1", 0))
-    server = RunningServer(service, listening.getsockname()[1])
+    server = RunningServer(node, listening.getsockname()[1])
 
     class CountingApi(SecureApi):
         async def handle_aiohttp_request(self, request: Any) -> Any:
@@ -191,7 +191,7 @@ async def run_server() -> AsyncIterator[RunningServer]:
             return await super().handle_aiohttp_request(request)
 
     http_server = HttpServer("secure-store")
-    http_server.serve(CountingApi(service, config, []))  # type: ignore[arg-type]  # a stub of Service
+    http_server.serve(CountingApi(node, config, []))  # type: ignore[arg-type]  # a stub of StoreNode
     await http_server.listen(listening, None)
     try:
         yield server
@@ -204,7 +204,7 @@ async def test_both_paths_give_same_response_and_audit_entry() -> None:
         for path in ("a", "a/b-c.d~e:f@g_h"):
             plain_request = GET.replace("key=a", f"key={path}")
             for degraded in (False, True):
-                server.service.degraded = degraded
+                server.node.degraded = degraded
                 server.aiohttp_requests = 0
                 fast_response, aiohttp_response = await server.send(
                     plain_request, plain_request + AIOHTTP_ONLY_HEADER + "X-Request-Id: my-own\r\n"
@@ -215,11 +215,11 @@ async def test_both_paths_give_same_response_and_audit_entry() -> None:
                     fast_response[1] == b'{"key":"%s","value":{"x":[1,"\\u00e9"]}}' % path.encode()
                 )
                 assert ("X-Replication: degraded" in fast_response[0]) is degraded
-        fast_line, aiohttp_line = server.service.audit.lines[:2]
+        fast_line, aiohttp_line = server.node.audit.lines[:2]
         assert aiohttp_line[3] == "my-own"
         assert fast_line[:3] + fast_line[4:] == aiohttp_line[:3] + aiohttp_line[4:]
-        assert server.service.metrics.requests == 8
-        assert server.service.metrics.request_ms.count == 8
+        assert server.node.metrics.requests == 8
+        assert server.node.metrics.request_ms.count == 8
 
 
 # Pairs of a request head and the expected status.
@@ -256,29 +256,29 @@ CASES = [
 async def test_every_request_has_one_audit_entry_with_its_status(extra_header: str) -> None:
     async with run_server() as server:
         for request, status in CASES:
-            server.service.audit.lines.clear()
+            server.node.audit.lines.clear()
             reader, writer = await server.open()
             writer.write((request + extra_header + "\r\n").encode())
             head = (await reader.readuntil(b"\r\n\r\n")).decode()
             assert head.split()[1] == str(status), request
             writer.close()
             (request_id,) = re.findall(r"X-Request-Id: (\S+)", head)
-            lines = [line[3:5] for line in server.service.audit.lines]
+            lines = [line[3:5] for line in server.node.audit.lines]
             assert lines == ([] if "healthz" in request else [(request_id, status)]), request
-        assert server.service.uses == 1
-        assert server.service.metrics.damaged_reads == 1
-        assert server.service.metrics.gets == [status for _, status in CASES[:-1]].count(200) + 2
+        assert server.node.uses == 1
+        assert server.node.metrics.damaged_reads == 1
+        assert server.node.metrics.gets == [status for _, status in CASES[:-1]].count(200) + 2
 
 
 async def test_audit_failure_gives_503_and_replica_redirects() -> None:
     async with run_server() as server:
         for extra_header in ("", AIOHTTP_ONLY_HEADER):
-            server.service.audit.failure = "disk full"
+            server.node.audit.failure = "disk full"
             head, body = (await server.send(GET + extra_header))[0]
             assert " 503 " in head
             assert body == b'{"error":"Audit log unavailable","definite":true}'
-            server.service.audit.failure = None
-            server.service.is_primary = False
+            server.node.audit.failure = None
+            server.node.is_primary = False
             assert " 200 " in (await server.send(GET + extra_header))[0][0], (
                 "a replica serves reads"
             )
@@ -286,10 +286,10 @@ async def test_audit_failure_gives_503_and_replica_redirects() -> None:
                 " 421 "
                 in (await server.send(GET + "X-Read-From: primary\r\n" + extra_header))[0][0]
             )
-            server.service.has_undecided_writes = True
-            server.service.writes_decided.set()
+            server.node.has_undecided_writes = True
+            server.node.writes_decided.set()
             assert " 200 " in (await server.send(GET + extra_header))[0][0]
-            server.service.has_undecided_writes, server.service.is_primary = False, True
+            server.node.has_undecided_writes, server.node.is_primary = False, True
 
 
 async def test_invalid_tokens_are_rejected_before_body_and_throttled() -> None:
@@ -306,13 +306,13 @@ async def test_revocation_applies_to_open_connection() -> None:
     async with run_server() as server:
         reader, writer = await server.open()
         for extra_header in ("", AIOHTTP_ONLY_HEADER):
-            server.service.tokens["good"] = ADMIN
+            server.node.tokens["good"] = ADMIN
             writer.write((GET + extra_header + "\r\n").encode())
             assert " 200 " in (await read_response(reader))[0]
-            del server.service.tokens["good"]
+            del server.node.tokens["good"]
             writer.write((GET + extra_header + "\r\n").encode())
             assert " 401 " in (await read_response(reader))[0]
-            server.service.tokens["other"] = ADMIN
+            server.node.tokens["other"] = ADMIN
             writer.write((GET.replace("good", "other") + extra_header + "\r\n").encode())
             assert " 200 " in (await read_response(reader))[0]
         writer.close()
@@ -321,14 +321,14 @@ async def test_revocation_applies_to_open_connection() -> None:
 async def test_pipelined_responses_keep_request_order() -> None:
     async with run_server() as server:
         reader, writer = await server.open()
-        server.service.has_undecided_writes = True  # The first request blocks in its handler.
+        server.node.has_undecided_writes = True  # The first request blocks in its handler.
         writer.write((GET + "\r\n").encode())
-        await asyncio.wait_for(server.service.read_blocked.wait(), 20)
-        server.service.has_undecided_writes = False
+        await asyncio.wait_for(server.node.read_blocked.wait(), 20)
+        server.node.has_undecided_writes = False
         missing_key_request = GET.replace("key=a", "key=gone") + "\r\n"
         writer.write((missing_key_request + GET + "\r\n" + missing_key_request).encode())
         await asyncio.sleep(0.05)
-        server.service.writes_decided.set()
+        server.node.writes_decided.set()
         heads = [(await read_response(reader))[0] for _ in range(4)]
         assert [head.split(" ")[1] for head in heads] == ["200", "404", "200", "404"]
         writer.close()
@@ -338,44 +338,44 @@ async def test_pipelined_responses_keep_request_order() -> None:
 @pytest.mark.parametrize("status", [401, 403])
 async def test_waiting_read_fails_if_access_is_lost(key: str, status: int) -> None:
     async with run_server() as server:
-        service = server.service
-        service.has_undecided_writes = True
+        node = server.node
+        node.has_undecided_writes = True
         reader, writer = await server.open()
         writer.write((GET.replace("key=a", f"key={key}") + "\r\n").encode())
-        await asyncio.wait_for(service.read_blocked.wait(), 20)
+        await asyncio.wait_for(node.read_blocked.wait(), 20)
         if status == 401:
-            del service.tokens["good"]
+            del node.tokens["good"]
         else:
-            service.forbidden_key = key
-        service.writes_decided.set()
+            node.forbidden_key = key
+        node.writes_decided.set()
         assert f" {status} " in (await read_response(reader))[0]
         writer.close()
 
 
 async def test_disconnect_before_the_handler_has_started_is_audited() -> None:
-    service, earlier_tasks = StubService(), asyncio.all_tasks()
-    service.has_undecided_writes = True
+    node, earlier_tasks = StubNode(), asyncio.all_tasks()
+    node.has_undecided_writes = True
     config = parse(["--id=nodeA", "--addr=127.0.0.1:1"])
-    api = SecureApi(service, config, [])  # type: ignore[arg-type]  # a stub of Service
+    api = SecureApi(node, config, [])  # type: ignore[arg-type]  # a stub of StoreNode
     headers = {"Authorization": "Bearer good"}
     request = Request("GET", "/get?key=a", {}, b"", "id", headers, "", lambda *_: None)
     api.dispatch(api.route_table.find("GET", "/get")[0], request)
     request.mark_disconnected()
     await asyncio.wait(asyncio.all_tasks() - earlier_tasks)
-    assert [line[2:5:2] for line in service.audit.lines] == [("unknown", 499)]
+    assert [line[2:5:2] for line in node.audit.lines] == [("unknown", 499)]
 
 
 async def test_client_disconnect_is_audited() -> None:
     async with run_server() as server:
-        server.service.has_undecided_writes = True
+        server.node.has_undecided_writes = True
         for extra_header in ("", AIOHTTP_ONLY_HEADER):
-            server.service.audit.lines.clear()
-            server.service.audit.appended.clear()
-            server.service.read_blocked.clear()
+            server.node.audit.lines.clear()
+            server.node.audit.appended.clear()
+            server.node.read_blocked.clear()
             _, writer = await server.open()
             writer.write((GET + extra_header + "\r\n").encode())
-            await asyncio.wait_for(server.service.read_blocked.wait(), 20)
+            await asyncio.wait_for(server.node.read_blocked.wait(), 20)
             writer.close()
             async with asyncio.timeout(20):
-                await server.service.audit.appended.wait()
-            assert [line[2:5:2] for line in server.service.audit.lines] == [("unknown", 499)]
+                await server.node.audit.appended.wait()
+            assert [line[2:5:2] for line in server.node.audit.lines] == [("unknown", 499)]

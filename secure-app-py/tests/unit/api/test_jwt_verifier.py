@@ -12,9 +12,10 @@ from cryptography.hazmat.primitives.asymmetric import ec, rsa
 from hypothesis import given
 from hypothesis import strategies as st
 
-from secure_store.api.jwt_login import keys, verifier
-from secure_store.api.jwt_login.entries import KeySet, RoleSettings
-from secure_store.api.jwt_login.verifier import JwtRejectedError, UnknownKeyError
+from secure_store.api.credentials import jwt_verifier as verifier
+from secure_store.api.credentials.jwt_verifier import JwtRejectedError, UnknownKeyError
+from secure_store.node.logins import issuer_keys as keys
+from secure_store.node.logins.jwt_entries import KeySet, RoleSettings
 from store_support.jwt_issuer import AUDIENCE, SUBJECT, Signer, signer
 
 JSON_VALUES = st.recursive(

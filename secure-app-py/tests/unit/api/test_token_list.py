@@ -12,13 +12,13 @@ from secure_store.vendor.nodekit.peers.cluster_clock import ClusterClock
 async def test_listing_many_tokens_yields_to_event_loop() -> None:
     names = [str(n) for n in range(2 * TOKEN_BATCH_SIZE + 1)]
     tokens = {name: PutToken(name, b"", ("user",), "", 0, 0, -1, "", ()) for name in names}
-    service = SimpleNamespace(
+    node = SimpleNamespace(
         view=SimpleNamespace(tokens=SimpleNamespace(by_accessor=tokens)),
         authorizer=SimpleNamespace(allows=lambda *_: True),
         authenticator=SimpleNamespace(has_token_ended=lambda _: False),
         clock=ClusterClock(),
     )
-    context = SimpleNamespace(service=service, principal=None, query=dict, permissions=[])
+    context = SimpleNamespace(node=node, principal=None, query=dict, permissions=[])
     listing = asyncio.create_task(list_tokens(context))
     for _ in range(2):
         await asyncio.sleep(0)

@@ -11,10 +11,10 @@ from secure_store.vendor.nodekit.http.errors import ApiError
 
 
 async def test_request_that_loses_race_for_last_use_gets_401(monkeypatch):
-    monkeypatch.setattr(access, "require_primary", lambda service: None)
+    monkeypatch.setattr(access, "require_primary", lambda node: None)
     context = Mock()
-    context.service.writes.write = AsyncMock(side_effect=OperationFailedError(0, MissingError()))
-    context.service.limiter.record_failure.return_value = 0
+    context.node.writes.write = AsyncMock(side_effect=OperationFailedError(0, MissingError()))
+    context.node.limiter.record_failure.return_value = 0
     with pytest.raises(ApiError) as rejected:
         await access.consume_token_use(context)
     assert (rejected.value.status, context.principal) == (401, access.ANONYMOUS)

@@ -7,7 +7,6 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from secure_store.api.credentials.login_methods import DEFAULT_TTL_MS
 from secure_store.core.access import token_quotas
 from secure_store.core.access.token_changes import PutToken
 from secure_store.core.access.tokens import RETENTION_MS, TokenSet
@@ -16,6 +15,7 @@ from secure_store.core.keyspace.changes import decode_changes, encode_changes
 from secure_store.core.keyspace.kv import KeyState
 from secure_store.core.keyspace.plan import AddOp, ConsumeOp, RenewOp, RevokeOp, SetOp, UseTokenOp
 from secure_store.core.keyspace.token_capacity import LimitExceededError
+from secure_store.node.logins.token_settings import DEFAULT_TTL_MS
 
 MINUTE_MS, HOUR_MS, DAY_MINUTES = 60_000, 3_600_000, 1440
 

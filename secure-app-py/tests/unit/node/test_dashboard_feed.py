@@ -6,14 +6,14 @@ from unittest.mock import Mock
 
 import pytest
 
-from secure_store.api.events import EventHub, Subscriber
-from secure_store.api.service import VersionInfo
 from secure_store.core.access.policy import Verb
 from secure_store.core.access.tokens import Principal
 from secure_store.core.keyspace.changes import PutPolicy, PutValue
 from secure_store.metrics import Metrics
 from secure_store.node import dashboard_feed
 from secure_store.node.dashboard_feed import MAX_KEYS, MAX_LINES, DashboardFeed
+from secure_store.node.events import EventHub, Subscriber
+from secure_store.node.results import VersionInfo
 
 AUDITOR, CLERK = Principal("a", ("auditor",)), Principal("c", ("clerk",))
 WRITTEN = VersionInfo(1, 1, None, None, destroyed=False, readable=True)
@@ -49,7 +49,7 @@ class Dashboards:
 
     def __init__(self) -> None:
         self.node, self.hub = StubNode(), EventHub()
-        service = Mock(
+        self.feed = DashboardFeed(
             node_id=self.node.node_id,
             events=self.hub,
             health=self.node,
@@ -58,8 +58,8 @@ class Dashboards:
             reader=self.node,
             audit=self.node,
             audit_access=self.node,
+            peer_proxy=Mock(),
         )
-        self.feed = DashboardFeed(service, Mock())
         self.received: list[tuple[Principal, str]] = []
 
     def open(self, principal: Principal) -> Subscriber:

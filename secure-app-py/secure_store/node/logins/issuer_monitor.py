@@ -16,13 +16,17 @@ from dataclasses import dataclass
 
 import msgspec
 
-from secure_store.api.jwt_login import issuer, registry
-from secure_store.api.jwt_login.entries import IssuerConfig, KeySet, Mount
-from secure_store.api.service import Availability, Service
-from secure_store.core.issuer_proxy import IssuerProxy
+from secure_store.config import Config
 from secure_store.core.keyspace import plan
 from secure_store.core.keyspace.changes import AuditInfo
+from secure_store.node.audit_access import AuditAccess
 from secure_store.node.engine import wall_ms
+from secure_store.node.key_reader import KeyReader
+from secure_store.node.logins import issuer, jwt_entries
+from secure_store.node.logins.jwt_entries import IssuerConfig, KeySet, Mount
+from secure_store.node.results import Availability
+from secure_store.node.routing import Routing
+from secure_store.node.write_gate import WriteGate
 from secure_store.vendor.nodekit.system.polling import next_poll_s
 from secure_store.vendor.nodekit.system.tasks import BackgroundTasks
 
@@ -62,9 +66,19 @@ class _Schedule:
 class IssuerMonitor:
     """The refresher of the issuers' keys."""
 
-    def __init__(self, service: Service, proxy: IssuerProxy | None) -> None:
-        self.proxy = proxy
-        self._service = service
+    def __init__(
+        self,
+        config: Config,
+        routing: Routing,
+        reader: KeyReader,
+        writes: WriteGate,
+        audit_access: AuditAccess,
+    ) -> None:
+        self._config = config
+        self._routing = routing
+        self._reader = reader
+        self._writes = writes
+        self._audit_access = audit_access
         self._schedules: dict[str, _Schedule] = {}  # By the mount's path.
         self._tasks = BackgroundTasks(
             lambda error: log.error("refreshing a JWT issuer's keys failed", exc_info=error)
@@ -76,11 +90,11 @@ class IssuerMonitor:
 
     async def run(self) -> None:
         """Start the periodic fetches whenever this node is the primary, until canceled."""
-        routing = self._service.routing
+        routing = self._routing
         while True:
             await asyncio.sleep(next_poll_s(CHECK_INTERVAL_S))
             is_active = routing.accepts_writes() and routing.availability() is Availability.SERVING
-            paths = registry.mount_paths(self._service) if is_active else []
+            paths = jwt_entries.mount_paths(self._reader) if is_active else []
             self._schedules = {path: each for path in paths if (each := self._get_schedule(path))}
             for path, schedule in self._schedules.items():
                 if time.monotonic() >= schedule.due_at_s and not schedule.is_fetching:
@@ -115,12 +129,12 @@ class IssuerMonitor:
         await self._tasks.stop()
 
     def _stored_keys(self, path: str) -> KeySet | None:
-        stored = registry.find_mount(self._service, path)
+        stored = jwt_entries.find_mount(self._reader, path)
         return stored[0].key_set if stored else None
 
     def _get_schedule(self, path: str) -> _Schedule | None:
         """Return the schedule of a mount's current configuration, or None if it fetches no keys."""
-        mount, _ = registry.find_mount(self._service, path) or (None, 0)
+        mount, _ = jwt_entries.find_mount(self._reader, path) or (None, 0)
         if mount is None or mount.config is None or mount.config.pem_keys:
             return None
         if path not in self._schedules or self._schedules[path].config != mount.config:
@@ -153,12 +167,11 @@ class IssuerMonitor:
             schedule.due_at_s = started_s + REFRESH_INTERVAL_S
 
     async def _fetch_and_store(self, path: str, config: IssuerConfig) -> None:
-        service = self._service
-        stored = registry.find_mount(service, path)
+        stored = jwt_entries.find_mount(self._reader, path)
         if stored is None or stored[0].config != config:
             raise _MountChangedError
         try:
-            key_set = await issuer.load_keys(config, self.proxy)
+            key_set = await issuer.load_keys(config, self._config.issuer_proxy)
         except issuer.IssuerError:
             self._require_unchanged(*stored)
             raise
@@ -169,16 +182,16 @@ class IssuerMonitor:
         mount = msgspec.structs.replace(mount, key_set=key_set)
         op = plan.SetOp(mount.key, msgspec.json.encode(mount), version)
         audit_info = self._audit_info(path, key_set)
-        await service.writes.write(plan.Write((op,), lambda _: b"", audit_info=audit_info))
+        await self._writes.write(plan.Write((op,), lambda _: b"", audit_info=audit_info))
 
     def _require_unchanged(self, mount: Mount, version: int) -> None:
         # The version alone is not enough, because a new mount at this path counts from 1 again.
-        if registry.find_mount(self._service, mount.path) != (mount, version):
+        if jwt_entries.find_mount(self._reader, mount.path) != (mount, version):
             raise _MountChangedError
 
     def _audit_info(self, path: str, key_set: KeySet) -> AuditInfo:
-        node_id = self._service.node_id
-        key = self._service.audit_access.audit_key(registry.config_path(path))
+        node_id = self._config.node_id
+        key = self._audit_access.audit_key(jwt_entries.config_path(path))
         detail = f"key_ids={[each.key_id for each in key_set.keys]}"[:256]
         who = f"node:{node_id}"
         return AuditInfo(node_id, "issuer_keys", "", key, "", wall_ms(), who, "", "", detail)

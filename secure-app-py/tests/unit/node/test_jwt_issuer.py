@@ -8,14 +8,14 @@ from unittest import mock
 import aiohttp
 import pytest
 
-from secure_store.api.jwt_login.entries import IssuerConfig
-from secure_store.api.jwt_login.issuer import (
+from secure_store.node.logins.issuer import (
     DISCOVERY_PATH,
     MAX_DOCUMENT_BYTES,
     MAX_KEYS,
     IssuerError,
     load_keys,
 )
+from secure_store.node.logins.jwt_entries import IssuerConfig
 from secure_store.transport.tls import make_certificate
 from secure_store.vendor.nodekit.peers import resolver
 from store_support.jwt_issuer import running_issuer, signer

@@ -1,18 +1,13 @@
-"""The node as the HTTP handlers see it, and the responses and errors that they share with it."""
+"""The results and errors that the node returns to the HTTP handlers."""
 
 from enum import Enum
-from typing import TYPE_CHECKING
 
 import msgspec
 
 from secure_store.core.replication.effects import PromotionResult
 from secure_store.core.replication.lease import NO_LEASE
 
-if TYPE_CHECKING:
-    from secure_store.node.node import StoreNode
-
-# The API is a layer below the node, so it may name the node's class only in annotations.
-type Service = StoreNode
+RETRY_HEADERS = {"Retry-After": "1"}
 
 
 class Listing(msgspec.Struct, frozen=True):

@@ -15,9 +15,9 @@ import aiohttp
 import msgspec
 from yarl import URL
 
-from secure_store.api.jwt_login import keys
-from secure_store.api.jwt_login.entries import IssuerConfig, KeySet
 from secure_store.core.issuer_proxy import IssuerProxy
+from secure_store.node.logins import issuer_keys
+from secure_store.node.logins.jwt_entries import IssuerConfig, KeySet
 from secure_store.vendor.nodekit.config.addresses import Address
 from secure_store.vendor.nodekit.peers.resolver import new_session
 
@@ -52,7 +52,7 @@ async def load_keys(config: IssuerConfig, proxy: IssuerProxy | None = None) -> K
     """Return the configured keys, or fetch the issuer's current ones. Raise `IssuerError`."""
     try:
         if config.pem_keys:
-            return KeySet(tuple(map(keys.from_pem, config.pem_keys)))
+            return KeySet(tuple(map(issuer_keys.from_pem, config.pem_keys)))
         async with asyncio.timeout(FETCH_TIMEOUT_S), _open_session(config) as session:
             return await _fetch_keys(_Client(session, config.bearer_token, proxy), config)
     except TimeoutError:
@@ -94,9 +94,9 @@ async def _fetch_keys(client: _Client, config: IssuerConfig) -> KeySet:
     if not jwks_url:
         discovery = await _discover(client, config.discovery_url)
         jwks_url, issuer = discovery.jwks_uri, discovery.issuer
-    usable_keys = keys.from_jwks((await _get(client, jwks_url, _Jwks)).keys)
+    usable_keys = issuer_keys.from_jwks((await _get(client, jwks_url, _Jwks)).keys)
     if not usable_keys:
-        raise IssuerError(f"{jwks_url!r} has no public key for {', '.join(keys.ALGORITHMS)}")
+        raise IssuerError(f"{jwks_url!r} has no public key for {', '.join(issuer_keys.ALGORITHMS)}")
     return KeySet(usable_keys, issuer)
 
 

@@ -4,22 +4,21 @@ A Kubernetes mount has the same entries as a JWT mount. Its roles bind the claim
 namespace and service account.
 """
 
+from collections.abc import Iterator
 from typing import Literal
 
 import msgspec
 
-from secure_store.api.credentials.login_methods import TokenSettings
-from secure_store.api.credentials.token_lifecycle import Ceilings
-from secure_store.api.jwt_login.keys import PublicKey
-from secure_store.core.access.claims import BoundClaims, as_list
+from secure_store.core.access.claims import BoundClaims
+from secure_store.core.access.lineage import RoleSets
 from secure_store.core.access.token_quotas import JWT_PREFIX
 from secure_store.core.internal_keys import JWT_MOUNTS_PREFIX, JWT_ROLES_PREFIX
+from secure_store.node.key_reader import KeyReader
+from secure_store.node.logins.issuer_keys import PublicKey
+from secure_store.node.logins.token_settings import TokenSettings
 from secure_store.vendor.nodekit.client.redaction import Redacted
-from secure_store.vendor.nodekit.http.errors import ApiError
 
 type MountType = Literal["jwt", "kubernetes"]
-
-MAX_BOUND_VALUES = 500  # Per JWT role. A login compares each with every item of its claim.
 
 
 class IssuerConfig(Redacted, msgspec.Struct, frozen=True, kw_only=True):
@@ -31,7 +30,7 @@ class IssuerConfig(Redacted, msgspec.Struct, frozen=True, kw_only=True):
     ca_pem: str = ""  # Empty means the system's certificate authorities.
     bearer_token: str = ""  # Kubernetes serves its keys only to authenticated clients.
     bound_issuer: str = ""  # Empty means the discovered issuer, or any issuer without discovery.
-    algorithms: tuple[str, ...] = ()  # Empty means all of `keys.ALGORITHMS`.
+    algorithms: tuple[str, ...] = ()  # Empty means all of `issuer_keys.ALGORITHMS`.
     default_role: str = ""
     # The request's fields without its secret. They are read back, so that tools see no drift.
     fields: dict[str, object] = {}
@@ -56,7 +55,7 @@ class Mount(msgspec.Struct, frozen=True):
     description: str
     config: IssuerConfig | None = None  # None until the mount is configured.
     key_set: KeySet = KeySet()
-    ceilings: Ceilings = ()  # From the token that has written `config`.
+    ceilings: RoleSets = ()  # From the token that has written `config`.
     # Tuned settings that have no effect. They are read back, so that tools see no drift.
     inert_settings: dict[str, object] = {}
 
@@ -91,15 +90,6 @@ class RoleSettings(TokenSettings, frozen=True, kw_only=True):
     # Fields that have no effect. They are read back, so that tools see no drift.
     inert_fields: dict[str, object] = msgspec.field(default_factory=dict)
 
-    def validate(self) -> None:
-        """Raise a 400 if the token settings are invalid, or too many values are bound."""
-        super().validate()
-        if 0 < self.token_max_ttl_ms < self.token_period_ms:
-            detail = f"{self.token_period_ms} ms exceed {self.token_max_ttl_ms} ms"
-            raise ApiError(400, "token_period must not exceed token_max_ttl", detail=detail)
-        if sum(len(as_list(bound)) for bound in self.bound_claims.values()) > MAX_BOUND_VALUES:
-            raise ApiError(400, f"a role can bind at most {MAX_BOUND_VALUES} values")
-
     def max_lifetime_ms(self) -> int | None:
         """Return a token's longest lifetime including renewals, or None if there is no limit."""
         limits_ms = super().max_lifetime_ms(), self.token_explicit_max_ttl_ms
@@ -110,4 +100,51 @@ class JwtRole(msgspec.Struct, frozen=True):
     """A JWT role. Its name is the last segment of its internal key."""
 
     settings: RoleSettings
-    ceilings: Ceilings  # From the token that has written `settings`.
+    ceilings: RoleSets  # From the token that has written `settings`.
+
+
+def config_path(path: str) -> str:
+    """Return the key on which a caller needs `admin` to manage a mount's configuration."""
+    return f"auth/{path}/config"
+
+
+def role_path(path: str, name: str) -> str:
+    """Return the key on which a caller needs `admin` to manage a JWT role."""
+    return f"auth/{path}/role/{name}"
+
+
+def mount_paths(reader: KeyReader) -> list[str]:
+    """Return the paths of all mounts."""
+    return reader.entry_names(JWT_MOUNTS_PREFIX)
+
+
+def find_mount(reader: KeyReader, path: str) -> tuple[Mount, int] | None:
+    """Return a mount and the version of its key, or None."""
+    return reader.read_entry(JWT_MOUNTS_PREFIX + path, Mount)
+
+
+def all_mounts(reader: KeyReader) -> list[Mount]:
+    """Return all mounts."""
+    return [stored[0] for path in mount_paths(reader) if (stored := find_mount(reader, path))]
+
+
+def find_role(reader: KeyReader, mount: Mount, name: str) -> tuple[JwtRole, int] | None:
+    """Return a JWT role and the version of its key, or None."""
+    return reader.read_entry(mount.roles_prefix + name, JwtRole)
+
+
+def all_roles(reader: KeyReader, mount: Mount) -> Iterator[tuple[str, JwtRole, int]]:
+    """Yield the name, the entry and the version of each of a mount's JWT roles."""
+    for name in reader.entry_names(mount.roles_prefix):
+        if (stored := find_role(reader, mount, name)) is not None:  # The caller may have waited.
+            yield name, *stored
+
+
+def granted_role_sets(reader: KeyReader, mount: Mount) -> set[tuple[str, ...]]:
+    """Return each set of roles that a login at this mount can get."""
+    return {role.settings.roles for _, role, _ in all_roles(reader, mount)}
+
+
+def combined_ceilings(mount: Mount, role: JwtRole) -> RoleSets:
+    """Return the ceilings of a token from a login."""
+    return tuple(dict.fromkeys((*mount.ceilings, *role.ceilings)))

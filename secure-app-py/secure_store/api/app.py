@@ -5,7 +5,7 @@ Each request goes through these steps:
 1. Check that the audit log is writable (503).
 2. Authenticate the client (401), and check that the node's data can be served (503).
 3. Run the handler, which validates (400), authorizes (403) and checks the node's role (421).
-4. Instead of responding with 421, forward the request if `forwarding.py` calls for that.
+4. Instead of responding with 421, forward the request if `pipeline/forwarding.py` calls for that.
 5. Append the audit entry. For writes and denials, wait until it is durable.
 
 A read is answered in the event loop iteration that received it. Unusual requests reach the same
@@ -27,8 +27,8 @@ from secure_store.api.pipeline.error_mapping import to_api_error
 from secure_store.api.pipeline.request import Handler, RequestContext, Response, Stream
 from secure_store.api.reference.openapi import define_route
 from secure_store.api.routes import ROUTES
-from secure_store.api.service import Service
 from secure_store.config import Config
+from secure_store.node.node import StoreNode
 from secure_store.vendor.nodekit.http import routes
 from secure_store.vendor.nodekit.http.application import (
     Api,
@@ -63,23 +63,23 @@ _UNKNOWN_ROUTE = define_route("*", "", lambda _: Response(b""), is_public=True, 
 class SecureApi(Api):
     """The store's HTTP application. `extra_routes` are served beside the standard routes."""
 
-    def __init__(self, service: Service, config: Config, extra_routes: Sequence[Route]) -> None:
+    def __init__(self, node: StoreNode, config: Config, extra_routes: Sequence[Route]) -> None:
         super().__init__(
             "secure-store",
             (*ROUTES, *extra_routes),
-            service.metrics,
+            node.metrics,
             max_body_bytes=config.max_body_bytes,
             headers=SECURITY_HEADERS,
             nat=config.nat,
         )
-        self._service = service
+        self._node = node
 
     def _check_access(self, route: Route, context: RequestContext) -> None:
         """Check the audit log, the token and the node's data, or raise `ApiError`."""
         if route.is_probe:
             return
         forwarding.restore_caller(context)
-        if self._service.audit.unavailable_reason() is not None:
+        if self._node.audit.unavailable_reason() is not None:
             raise access.audit_unavailable_error()
         availability.admit(route, context)
 
@@ -93,7 +93,7 @@ class SecureApi(Api):
         """Respond immediately if possible. Otherwise return a coroutine that responds."""
         started_ns = time.perf_counter_ns()
         context = RequestContext(
-            self._service,
+            self._node,
             route.action,
             request.target,
             request.headers,
@@ -186,17 +186,17 @@ class SecureApi(Api):
         else:
             result.headers += context.peer_headers()
             request.reject(result)
-        self._service.metrics.request_ms.observe((time.perf_counter_ns() - started_ns) / 1e6)
+        self._node.metrics.request_ms.observe((time.perf_counter_ns() - started_ns) / 1e6)
 
     def _to_api_error(self, context: RequestContext, exception: Exception) -> ApiError:
         """Convert a handler's exception. An unexpected one is logged and becomes a 500."""
-        error = to_api_error(exception, self._service)
+        error = to_api_error(exception, self._node)
         if error is None:
             description = f"{context.action} (request {context.request_id})"
             fields = request_fields("internal_error", context.request_id, context.headers)
             log.error("unexpected error in %s", description, exc_info=exception, extra=fields)
             error = internal_error()
-        self._service.metrics.throttled += error.status == 429
+        self._node.metrics.throttled += error.status == 429
         if error.status == 400 and _EXCEEDED_LIMIT.search(error.to_json()):
             log_limit(
                 f"refused a request with status 400: a field of {context.action} is too large"
@@ -209,7 +209,7 @@ class SecureApi(Api):
         """Check the token before the body is read. `dispatch` checks it again afterward."""
         route = route or _UNKNOWN_ROUTE
         context = request[CONTEXT_KEY] = RequestContext(
-            self._service,
+            self._node,
             route.action,
             request.raw_path,
             request.headers,
@@ -266,7 +266,7 @@ class SecureApi(Api):
                 await access.consume_token_use(context)
             return await cast("Stream", route.handler)(context, request)
         except Exception as e:
-            error = to_api_error(e, self._service)
+            error = to_api_error(e, self._node)
             if error is None:
                 raise
             if not forwarding.should_forward(route, context, error):

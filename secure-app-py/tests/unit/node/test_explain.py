@@ -2,10 +2,10 @@
 
 import pytest
 
-from secure_store import explain
 from secure_store.core.access.policy import Effect, PolicySet, Rule, Verb
 from secure_store.core.access.tokens import Principal
 from secure_store.core.keyspace.changes import PutValue
+from secure_store.node import explain
 
 USER = Principal("demo:user", ("user",))
 

@@ -16,9 +16,9 @@ from typing import Any
 import jwt
 import msgspec
 
-from secure_store.api.jwt_login.entries import KeySet, RoleSettings
-from secure_store.api.jwt_login.keys import ALGORITHMS, MAX_TRIED_KEYS, load
 from secure_store.core.access.claims import find_claim, find_mismatch
+from secure_store.node.logins.issuer_keys import ALGORITHMS, MAX_TRIED_KEYS, load
+from secure_store.node.logins.jwt_entries import KeySet, RoleSettings
 
 MAX_JWT_CHARACTERS = 16 * 1024
 MAX_QUOTED_CHARACTERS = 300

@@ -11,10 +11,6 @@ import asyncio
 import logging
 from itertools import batched
 
-from secure_store.api.credentials import approle_registry
-from secure_store.api.credentials.adoption import BATCH_SIZE, find_approle, find_jwt_entries
-from secure_store.api.jwt_login import registry as jwt_registry
-from secure_store.api.service import Service
 from secure_store.core.access.lineage import Adoption, compute_static_id, static_name
 from secure_store.core.keyspace.changes import AuditInfo
 from secure_store.core.keyspace.plan import (
@@ -26,7 +22,11 @@ from secure_store.core.keyspace.plan import (
     WriteRejectedError,
 )
 from secure_store.core.replication.admission import can_admit
-from secure_store.node.engine import monotonic_ms, wall_ms
+from secure_store.node.authenticator import Authenticator
+from secure_store.node.engine import Engine, monotonic_ms, wall_ms
+from secure_store.node.key_reader import KeyReader
+from secure_store.node.logins import approle_entries, jwt_entries
+from secure_store.node.logins.affected_entries import BATCH_SIZE, find_approle, find_jwt_entries
 from secure_store.vendor.nodekit.system.polling import next_poll_s
 
 log = logging.getLogger(__name__)
@@ -34,9 +34,11 @@ log = logging.getLogger(__name__)
 CHECK_INTERVAL_S = 0.25
 
 
-async def upgrade_credentials(service: Service) -> None:
+async def upgrade_credentials(
+    engine: Engine, reader: KeyReader, authenticator: Authenticator
+) -> None:
     """Run the migration whenever this node has become the primary, until canceled."""
-    state, finished_epoch = service.engine.state, 0
+    state, finished_epoch = engine.state, 0
     while True:
         await asyncio.sleep(next_poll_s(CHECK_INTERVAL_S))
         epoch = state.desired.epoch
@@ -45,7 +47,7 @@ async def upgrade_credentials(service: Service) -> None:
             continue
         try:
             # A credential that is created during a pass can inherit a name without an ID.
-            while await _run_pass(service):
+            while await _run_pass(engine, reader, authenticator):
                 pass
         except (WriteRejectedError, OutcomeUnknownError, OperationFailedError) as e:
             log.debug("postponing the upgrade of the credentials: %r", e)
@@ -53,9 +55,9 @@ async def upgrade_credentials(service: Service) -> None:
             finished_epoch = epoch
 
 
-async def _run_pass(service: Service) -> bool:
+async def _run_pass(engine: Engine, reader: KeyReader, authenticator: Authenticator) -> bool:
     """Add the missing IDs, and return whether there were any."""
-    current_ids, has_written = service.authenticator.static_tokens.ids, False
+    current_ids, has_written = authenticator.static_tokens.ids, False
 
     def add_fingerprint(static_id: str) -> str:
         if static_id != static_name(static_id):
@@ -65,19 +67,21 @@ async def _run_pass(service: Service) -> bool:
     async def write(*ops: Op) -> None:
         nonlocal has_written
         if ops:
-            who = f"node:{service.node_id}"
-            info = AuditInfo(service.node_id, "upgrade_credentials", "", "", "", wall_ms(), who)
-            await service.engine.write(Write(ops, lambda _: b"", audit_info=info))
+            node_id = engine.state.node_id
+            info = AuditInfo(
+                node_id, "upgrade_credentials", "", "", "", wall_ms(), f"node:{node_id}"
+            )
+            await engine.write(Write(ops, lambda _: b"", audit_info=info))
             has_written = True
         await asyncio.sleep(0)  # A long scan must not delay the heartbeats.
 
     adoption = Adoption(add_fingerprint)
-    for name in approle_registry.all_names(service):
-        approle = find_approle(service, adoption, name)
+    for name in approle_entries.all_names(reader):
+        approle = find_approle(reader, adoption, name)
         await write(*approle.ops if approle else ())
-    for path in jwt_registry.mount_paths(service):
-        for entry in find_jwt_entries(service, adoption, path):
+    for path in jwt_entries.mount_paths(reader):
+        for entry in find_jwt_entries(reader, adoption, path):
             await write(*entry.ops)
-    for batch in batched(list(service.view.tokens.by_accessor.values()), BATCH_SIZE, strict=False):
+    for batch in batched(list(reader.view.tokens.by_accessor.values()), BATCH_SIZE, strict=False):
         await write(*(AdoptOp(t.accessor, adoption) for t in batch if adoption.applies_to_token(t)))
     return has_written

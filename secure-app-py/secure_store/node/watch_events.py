@@ -17,7 +17,7 @@ class KeyEvent:
         has_value: Whether `text` contains a secret.
         readable_version: The version that a `PutValue` created, if a read returned the change's
             value at the last check. Until another record is decided, only expiry can change that.
-        checked_revision: `WatchHub.revision` at the last check, or -1 before the first check.
+        checked_revision: The `WatchHub`'s revision at the last check, or -1 before the first check.
         audit_key: The key's name in the audit log, or "" until the value is first sent.
     """
 

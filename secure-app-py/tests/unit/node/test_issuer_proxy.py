@@ -7,8 +7,8 @@ import pytest
 from msgspec.structs import replace
 
 from secure_store import config
-from secure_store.api.jwt_login.entries import IssuerConfig
-from secure_store.api.jwt_login.issuer import IssuerError, load_keys
+from secure_store.node.logins.issuer import IssuerError, load_keys
+from secure_store.node.logins.jwt_entries import IssuerConfig
 from secure_store.transport.tls import make_certificate
 from store_support.cluster import files_under, make_pair
 from store_support.connect_proxy import running_proxy

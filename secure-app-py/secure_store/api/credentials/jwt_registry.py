@@ -1,8 +1,8 @@
-"""Reading and changing mounts and JWT roles.
+"""Changing mounts and JWT roles.
 
 The writer of a mount's configuration chooses the trusted keys, and could thereby log in with any of
 its JWT roles. A login's token is therefore limited to the permissions of that writer, and to those
-of the JWT role's writer. `credentials/approle_registry.py` describes these *ceilings*.
+of the JWT role's writer. `approle_registry.py` describes these *ceilings*.
 
 Writes are planned in the order of their submission. Each operation here reads and submits without
 waiting in between, so a version check cannot match an entry that was deleted and created again.
@@ -10,25 +10,35 @@ waiting in between, so a version check cannot match an entry that was deleted an
 
 import re
 import secrets
-from collections.abc import Awaitable, Callable, Iterator
+from collections.abc import Awaitable, Callable
 
 from msgspec.structs import replace
 
 from secure_store.api.credentials import token_lifecycle
-from secure_store.api.credentials.login_methods import entry_names, read_entry, retry_on_conflict
-from secure_store.api.credentials.token_lifecycle import Ceilings
-from secure_store.api.jwt_login import issuer
-from secure_store.api.jwt_login.entries import IssuerConfig, JwtRole, Mount, MountType, RoleSettings
+from secure_store.api.credentials.login_methods import retry_on_conflict, validate_settings
 from secure_store.api.keys.operations import submit_write
 from secure_store.api.pipeline import access
 from secure_store.api.pipeline.request import RequestContext, encode_json
 from secure_store.api.schemas import validate_key
-from secure_store.api.service import Service
+from secure_store.core.access.claims import as_list
 from secure_store.core.access.policy import contains_path, has_irregular_segment
-from secure_store.core.internal_keys import JWT_MOUNTS_PREFIX
 from secure_store.core.keyspace.plan import CheckOp, DestroyOp, Op, RevokeOp, SetOp
+from secure_store.node.logins import issuer
+from secure_store.node.logins.jwt_entries import (
+    IssuerConfig,
+    JwtRole,
+    Mount,
+    MountType,
+    RoleSettings,
+    find_mount,
+    find_role,
+    granted_role_sets,
+    mount_paths,
+)
+from secure_store.node.node import StoreNode
 from secure_store.vendor.nodekit.http.errors import ApiError, Headers
 
+MAX_BOUND_VALUES = 500  # Per JWT role. A login compares each with every item of its claim.
 _ROLE_NAME = re.compile(r"[a-z0-9_][a-z0-9_.-]{0,127}")
 
 
@@ -43,29 +53,9 @@ def validate_role_name(name: str) -> str:
     return name
 
 
-def config_path(path: str) -> str:
-    """Return the key on which a caller needs `admin` to manage a mount's configuration."""
-    return f"auth/{path}/config"
-
-
-def role_path(path: str, name: str) -> str:
-    """Return the key on which a caller needs `admin` to manage a JWT role."""
-    return f"auth/{path}/role/{name}"
-
-
-def mount_paths(service: Service) -> list[str]:
-    """Return the paths of all mounts."""
-    return entry_names(service, JWT_MOUNTS_PREFIX)
-
-
-def find_mount(service: Service, path: str) -> tuple[Mount, int] | None:
-    """Return a mount and the version of its key, or None."""
-    return read_entry(service, JWT_MOUNTS_PREFIX + path, Mount)
-
-
-def require_mount(service: Service, path: str, status: int = 400) -> tuple[Mount, int]:
+def require_mount(node: StoreNode, path: str, status: int = 400) -> tuple[Mount, int]:
     """Return a mount and the version of its key, or raise an `ApiError` with this status."""
-    stored = find_mount(service, path)
+    stored = find_mount(node.reader, path)
     if stored is None:
         detail = (
             f"auth/{path[:64]} is not among the enabled Kubernetes and JWT mounts. AppRole is "
@@ -73,33 +63,6 @@ def require_mount(service: Service, path: str, status: int = 400) -> tuple[Mount
         )
         raise ApiError(status, "Login method not found", detail=detail)
     return stored
-
-
-def all_mounts(service: Service) -> list[tuple[Mount, int]]:
-    """Return each mount with the version of its key."""
-    return [require_mount(service, path) for path in mount_paths(service)]
-
-
-def find_role(service: Service, mount: Mount, name: str) -> tuple[JwtRole, int] | None:
-    """Return a JWT role and the version of its key, or None."""
-    return read_entry(service, mount.roles_prefix + name, JwtRole)
-
-
-def all_roles(service: Service, mount: Mount) -> Iterator[tuple[str, JwtRole, int]]:
-    """Yield the name, the entry and the version of each of a mount's JWT roles."""
-    for name in entry_names(service, mount.roles_prefix):
-        if (stored := find_role(service, mount, name)) is not None:  # The caller may have waited.
-            yield name, *stored
-
-
-def granted_role_sets(service: Service, mount: Mount) -> set[tuple[str, ...]]:
-    """Return each set of roles that a login at this mount can get."""
-    return {role.settings.roles for _, role, _ in all_roles(service, mount)}
-
-
-def combined_ceilings(mount: Mount, role: JwtRole) -> Ceilings:
-    """Return the ceilings of a token from a login."""
-    return tuple(dict.fromkeys((*mount.ceilings, *role.ceilings)))
 
 
 # --- Writing. The caller checks the permission, and receives the response headers.
@@ -137,7 +100,7 @@ async def enable(
     context.detail = f"type={mount_type}"
 
     def build_ops() -> list[Op]:
-        for other in ("approle", "token", *mount_paths(context.service)):
+        for other in ("approle", "token", *mount_paths(context.node.reader)):
             if contains_path(other, path) or contains_path(path, other):
                 raise ApiError(400, f"path is already in use at {other}/")
         return [SetOp(mount.key, encode_json(mount), expected=0)]
@@ -151,7 +114,7 @@ async def tune(
     """Change some of a mount's inert settings, and its description unless that is None."""
 
     def build_ops() -> list[Op]:
-        mount, version = require_mount(context.service, path)
+        mount, version = require_mount(context.node, path)
         if description is None and not inert_settings:
             return []
         updated = replace(
@@ -172,10 +135,10 @@ async def disable(context: RequestContext, path: str) -> Headers:
     """
 
     def build_ops() -> list[Op]:
-        mount, version = find_mount(context.service, path) or (None, 0)
+        mount, version = find_mount(context.node.reader, path) or (None, 0)
         if mount is None:
             return []
-        names = entry_names(context.service, mount.roles_prefix)
+        names = context.node.reader.entry_names(mount.roles_prefix)
         removals = [op for name in names for op in _role_removal(mount, name)]
         return [CheckOp(mount.key, version), DestroyOp(mount.key, None), *removals]
 
@@ -184,11 +147,11 @@ async def disable(context: RequestContext, path: str) -> Headers:
 
 async def configure(context: RequestContext, mount: Mount, config: IssuerConfig) -> Headers:
     """Replace a mount's configuration. Raise a 400 unless the keys can be loaded now."""
-    service = context.service
+    node = context.node
     ceilings = token_lifecycle.login_ceilings(context, context.principal.roles)
-    access.reject_escalation(context, granted_role_sets(service, mount))
+    access.reject_escalation(context, granted_role_sets(node.reader, mount))
     try:
-        key_set = await issuer.load_keys(config, service.issuers.proxy)
+        key_set = await issuer.load_keys(config, node.config.issuer_proxy)
     except issuer.IssuerError as e:
         advice = ""
         if mount.type == "kubernetes" and not config.pem_keys:
@@ -198,7 +161,7 @@ async def configure(context: RequestContext, mount: Mount, config: IssuerConfig)
     context.detail = f"keys={len(key_set.keys)} source={source.partition('?')[0][:256]}"
 
     def build_ops() -> list[Op]:
-        current, version = require_mount(service, mount.path, 404)
+        current, version = require_mount(node, mount.path, 404)
         if current.uid != mount.uid:
             raise ApiError(409, f"auth/{mount.path} was replaced during this request")
         updated = replace(current, config=config, key_set=key_set, ceilings=ceilings)
@@ -216,10 +179,10 @@ async def put_role(
     """Create or change a JWT role. `update` maps its settings, or the defaults, to the new ones."""
 
     def build_ops() -> list[Op]:
-        mount, mount_version = require_mount(context.service, path, 404)
-        old, version = find_role(context.service, mount, name) or (None, 0)
+        mount, mount_version = require_mount(context.node, path, 404)
+        old, version = find_role(context.node.reader, mount, name) or (None, 0)
         settings = update(mount, old.settings if old else RoleSettings())
-        settings.validate()
+        _validate_role(settings)
         role = JwtRole(settings, token_lifecycle.login_ceilings(context, settings.roles))
         context.detail = f"roles={','.join(settings.roles)}"
         key = mount.roles_prefix + name
@@ -228,10 +191,20 @@ async def put_role(
     return await _write(context, build_ops)
 
 
+def _validate_role(settings: RoleSettings) -> None:
+    """Raise a 400 if the token settings are invalid, or too many values are bound."""
+    validate_settings(settings)
+    if 0 < settings.token_max_ttl_ms < settings.token_period_ms:
+        detail = f"{settings.token_period_ms} ms exceed {settings.token_max_ttl_ms} ms"
+        raise ApiError(400, "token_period must not exceed token_max_ttl", detail=detail)
+    if sum(len(as_list(bound)) for bound in settings.bound_claims.values()) > MAX_BOUND_VALUES:
+        raise ApiError(400, f"a role can bind at most {MAX_BOUND_VALUES} values")
+
+
 async def delete_role(context: RequestContext, path: str, name: str) -> Headers:
     """Remove a JWT role if it exists, with all tokens from its logins."""
     return await _write(
-        context, lambda: _role_removal(require_mount(context.service, path, 404)[0], name)
+        context, lambda: _role_removal(require_mount(context.node, path, 404)[0], name)
     )
 
 

@@ -4,7 +4,7 @@ import asyncio
 
 import pytest
 
-from secure_store.api.keys.shared_reads import SharedReads
+from secure_store.node.shared_reads import SharedReads
 
 
 async def test_repeated_requests_share_a_read_that_outlives_its_first_client() -> None:

@@ -10,23 +10,21 @@ from functools import partial
 
 import msgspec
 
-from secure_store.api.credentials import token_lifecycle
+from secure_store.api.credentials import jwt_registry, jwt_verifier, token_lifecycle
+from secure_store.api.credentials.jwt_verifier import JwtRejectedError, UnknownKeyError
 from secure_store.api.credentials.login_methods import ENDED
-from secure_store.api.credentials.token_lifecycle import IssuedToken, TokenSpec
-from secure_store.api.jwt_login import registry, verifier
-from secure_store.api.jwt_login.entries import Mount, RoleSettings
-from secure_store.api.jwt_login.verifier import JwtRejectedError, UnknownKeyError
+from secure_store.api.credentials.token_lifecycle import IssuedToken
 from secure_store.api.pipeline import access
 from secure_store.api.pipeline.request import ANONYMOUS, RequestContext
 from secure_store.core.access.claims import find_claim
 from secure_store.core.access.tokens import Principal
 from secure_store.core.keyspace.plan import CheckOp
+from secure_store.node.logins import jwt_entries
+from secure_store.node.logins.jwt_entries import Mount, RoleSettings
+from secure_store.node.logins.token_settings import TokenSpec
 from secure_store.vendor.nodekit.formats import encoding
 from secure_store.vendor.nodekit.http.errors import ApiError
 
-# The most JWTs to verify in one iteration of the event loop. A burst would otherwise delay the
-# heartbeats and all other requests, even after its clients had given up.
-LOGINS_PER_TURN = 8
 MAX_LABEL_CHARACTERS = 256  # OpenID Connect limits a subject to 255.
 
 
@@ -37,8 +35,8 @@ async def log_in(context: RequestContext, path: str, role_name: str, jwt: str) -
         ApiError: 400 if the mount or the role is missing, 401 if the JWT is rejected, or 421 on a
             replica.
     """
-    access.require_primary(context.service)
-    mount, _ = registry.require_mount(context.service, path)
+    access.require_primary(context.node)
+    mount, _ = jwt_registry.require_mount(context.node, path)
     context.key = f"auth/{path}"
     if not jwt:
         raise ApiError(400, "Missing field", field="jwt")
@@ -46,11 +44,11 @@ async def log_in(context: RequestContext, path: str, role_name: str, jwt: str) -
     attempt = partial(_attempt, context, path, role_name.lower(), encoding.strip(jwt))
     try:
         try:
-            return await registry.retry(context, attempt)
+            return await jwt_registry.retry(context, attempt)
         except UnknownKeyError as e:
-            if not await context.service.issuers.refresh_on_demand(path):
+            if not await context.node.issuers.refresh_on_demand(path):
                 raise JwtRejectedError(f"{e}, and the issuer's keys cannot be fetched") from None
-        return await registry.retry(context, attempt)
+        return await jwt_registry.retry(context, attempt)
     except JwtRejectedError as e:
         context.detail = f"{e.reason} {context.detail}".rstrip()
         error = access.INVALID_JWT if mount.type == "jwt" else access.INVALID_SERVICE_ACCOUNT
@@ -60,23 +58,26 @@ async def log_in(context: RequestContext, path: str, role_name: str, jwt: str) -
 
 async def _attempt(context: RequestContext, path: str, role_name: str, jwt: str) -> IssuedToken:
     context.principal = ANONYMOUS
-    async with context.service.jwt_turns:
+    async with context.node.jwt_turns:
         await asyncio.sleep(0)
-    mount, mount_version = registry.require_mount(context.service, path)
+    mount, mount_version = jwt_registry.require_mount(context.node, path)
     if (config := mount.config) is None:
         raise ApiError(400, "Login method is not configured", detail=f"write auth/{path}/config")
     if not (role_name := role_name or config.default_role):
         raise ApiError(400, "Missing field", field="role", detail="the mount has no default_role")
-    signed = verifier.check_signature(jwt, mount.key_set, config.algorithms)
+    signed = jwt_verifier.check_signature(jwt, mount.key_set, config.algorithms)
     context.detail = subject_field = f"subject={_to_label(signed.subject)}"
-    role, role_version = registry.find_role(context.service, mount, role_name) or (None, 0)
+    role, role_version = jwt_entries.find_role(context.node.reader, mount, role_name) or (None, 0)
     if role is None:
         raise ApiError(400, "JWT role not found", detail=f"auth/{path} has no role of that name")
-    context.key = registry.role_path(path, role_name)
+    context.key = jwt_entries.role_path(path, role_name)
     issuer = config.bound_issuer or mount.key_set.issuer
-    claims = verifier.check_claims(signed, issuer, role.settings)
-    for key, ceilings in (registry.config_path(path), mount.ceilings), (context.key, role.ceilings):
-        if context.service.authenticator.has_ended(ceilings):
+    claims = jwt_verifier.check_claims(signed, issuer, role.settings)
+    for key, ceilings in (
+        (jwt_entries.config_path(path), mount.ceilings),
+        (context.key, role.ceilings),
+    ):
+        if context.node.authenticator.has_ended(ceilings):
             raise JwtRejectedError(f"{key} has ended, and must be written again: {ENDED}")
     spec = _token_spec(mount, role_name, role.settings, claims)
     owner = mount.principal_name(role_name)
@@ -85,7 +86,7 @@ async def _attempt(context: RequestContext, path: str, role_name: str, jwt: str)
         context,
         spec,
         parent=owner,
-        ceilings=registry.combined_ceilings(mount, role),
+        ceilings=jwt_entries.combined_ceilings(mount, role),
         quota_owner=owner,
         # These fail if the keys or the role change before the token is stored.
         other_ops=(
