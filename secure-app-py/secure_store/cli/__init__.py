@@ -7,7 +7,7 @@ main.py             the list of commands
 program.py          the command group, and what the client commands share
 remote.py           the options for reaching a node
 client/             the client commands
-parsing.py          the flag spellings of the admin commands
+parsing.py          the click classes of the admin commands
 failures.py         their error messages and exit codes
 common.py           their output, and their access to a node's files
 access/             tokens, AppRoles and policies

@@ -106,7 +106,10 @@ node_options = option_group(
     NodeOptions,
     click.option("--id", metavar="NAME", help="Name of the node."),
     click.option(
-        "--data_dir", metavar="DIR", help="The node's data directory. Default: data/<id>."
+        "--data_dir",
+        "--dataDir",
+        metavar="DIR",
+        help="The node's data directory. Default: data/<id>.",
     ),
     click.option(
         "--master_key_file",

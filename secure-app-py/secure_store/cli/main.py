@@ -1,7 +1,7 @@
 """The subcommands of `secure-store` and `main.py`: client, node and admin commands.
 
-Scripts rely on the admin commands' flag spellings (`parsing.py`) and exit codes (`failures.py`),
-which follow a node's conventions. The client commands follow those of the other services' commands.
+Scripts rely on the admin commands' one-line errors and exit codes (`failures.py`), which follow a
+node's conventions. The client commands follow those of the other services' commands.
 """
 
 import sys
@@ -51,8 +51,7 @@ class LazyCommand(click.Command):
         """Return the real command's context, through which the group then invokes that command."""
         if parent is not None:
             process.program = parent.find_root().command_path  # For messages and examples.
-        # An admin command normalizes its own flags, so it must not inherit the group's function.
-        return self.load().make_context(info_name, args, parent, token_normalize_func=str, **extra)
+        return self.load().make_context(info_name, args, parent, **extra)
 
 
 ADMIN_COMMANDS = (

@@ -1,7 +1,6 @@
 """Tests of the exit codes, flag spellings and error output that scripts rely on.
 
-Client commands exist only in `secure-store`, and follow click's conventions. Admin commands exist
-in `main.py` too, and follow the conventions of a node's flags.
+Client commands report errors as click does. Admin commands report them on one line, like a node.
 """
 
 import re
@@ -86,7 +85,7 @@ def test_admin_commands_have_help(run: Run, program: str) -> None:
 
 @pytest.mark.parametrize("program", ["main.py", "secure-store"])
 def test_witness_parses_its_flags_as_a_node_does(run: Run, program: str) -> None:
-    assert run(program, "witness --help").stdout.startswith("Run a witness")
+    assert "Run a witness" in run(program, "witness --help").stdout
     exit_code, _, stderr = run(program, "witness --unknown")
     assert exit_code == 2
     assert stderr.startswith(f"{program} witness: error: ")
@@ -98,18 +97,24 @@ def test_witness_parses_its_flags_as_a_node_does(run: Run, program: str) -> None
     [
         (f"{CHECK} a --file p.json", 0, ""),
         (f"{CHECK} b --file p.json", 1, ""),
-        (f"{CHECK} -5 --file p.json", 0, ""),
-        (f"{CHECK} a --FILE=p.json -tokenFile x", 0, ""),
-        (f"{CHECK} a --file p.json \N{EM DASH}Token-File x", 0, ""),
-        (f"{CHECK} a --file p.json -tokenFile x --token_file y", 2, "error: Invalid value for"),
+        (f"{CHECK} --file p.json -- -5", 0, ""),
+        (f"{CHECK} -5 --file p.json", 2, "error: No such option"),
+        (f"{CHECK} a --FILE=p.json --Token-File x", 0, ""),
+        (
+            f"{CHECK} a --file p.json \N{EM DASH}Token-File x",
+            2,
+            "error: Type --Token-File with two",
+        ),
+        (f"{CHECK} a --file --url", 2, "error: Invalid value for '--file': the value is missing"),
+        (f"{CHECK} a --file p.json --token-file x --token_file y", 2, "error: Invalid value for"),
         (f"{CHECK} a --file p.json --url ftp://unused", 0, ""),
         ("key new.key", 0, ""),
         ("key token", 2, "error: token already exists"),
         ("token", 2, "error: Missing command."),
-        ("token LIST", 2, "error: No such command 'LIST'."),
+        ("token lost", 2, "error: No such command 'lost'."),
         ("approle list-secret-ids", 2, "error: Missing argument"),
-        ("token list --tokn-File x", 2, "error: unknown option --tokn-File (did you mean --token_"),
-        ("token list --url", 2, "error: option --url requires a value"),
+        ("token list --tokn-File x", 2, "error: No such option"),
+        ("token list --url", 2, "error: Option '--url' requires an argument"),
         ("token list --url ftp://a", 2, "error: --url: not the URL of a node"),
         ("token list --timeout x", 2, "error: Invalid value for '--timeout'"),
         ("token list --cert missing", 2, "error: --cert/--ca/--pin: certificate missing"),
@@ -190,5 +195,5 @@ def test_help_imports_no_admin_command() -> None:
 def test_doctor_accepts_every_flag_of_a_node() -> None:
     with pytest.raises(HelpRequested) as caught:
         load(Config, ["--help"], {}, "SECURE", "")
-    flags = set(re.findall(r"--\w+", str(caught.value)))
+    flags = set(re.findall(r"--\w+", str(caught.value))) - {"--help"}
     assert flags <= {flag for option in doctor_command.params for flag in option.opts}

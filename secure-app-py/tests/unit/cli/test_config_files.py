@@ -167,7 +167,7 @@ def test_only_a_generated_key_is_accepted_where_modes_are_ignored(
 def test_commands_normalize_flags_and_expand_paths(tmp_path: Path, monkeypatch, capsys) -> None:
     for variable in ("HOME", "USERPROFILE"):
         monkeypatch.setenv(variable, str(tmp_path))
-    assert script.main(["cert", "\N{EN DASH}cert=~/a.crt", "--KEY", "~/a.key"]) == 0
+    assert script.main(["cert", "--cert=~/a.crt", "--KEY", "~/a.key"]) == 0
     assert {"a.crt", "a.key"} <= {path.name for path in tmp_path.iterdir()}
     for flag in ("--dataDir", "--data-dir"):
         assert script.main(["audit", "verify", flag, "d"]) == 2
@@ -175,7 +175,7 @@ def test_commands_normalize_flags_and_expand_paths(tmp_path: Path, monkeypatch, 
     assert script.main(["token", "list", "--cert=~/a.crt", "--token-file=t"]) == 2
     assert "--token_file: <hidden>: No such file" in capsys.readouterr().err
     assert script.main(["token", "bootstrap", "~/t.json", "--name", "--role"]) == 2
-    assert "--name requires a value" in capsys.readouterr().err
+    assert "'--name': the value is missing" in capsys.readouterr().err
     assert script.main(["audit", "verify", "--data_dri=d"]) == 2
     assert "'--data_dir'" in capsys.readouterr().err
 

@@ -60,16 +60,15 @@ def test_cert_on_full_disk_reports_path(
 @pytest.mark.parametrize(
     ("args", "exit_code"),
     [
-        (["-5", "--file", "p.json"], 0),
-        (["-a b", "--file", "p.json"], 0),
+        (["-5", "--file", "p.json"], 2),
+        (["-a b", "--file", "p.json"], 2),
         (["--file", "p.json", "--", "-k"], 0),
         (["-k", "--file", "p.json"], 2),
         (["k", "--file", "p.json", "--ca", "-h"], 2),
         (["k", "--file", "p.json", "--ca"], 2),
-        (["k", "--unknown", "--help"], 0),
     ],
 )
-def test_arguments_with_leading_hyphen_follow_argparse_rules(
+def test_argument_with_leading_hyphen_needs_a_separator(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, args: list[str], exit_code: int
 ) -> None:
     monkeypatch.chdir(tmp_path)
