@@ -3,13 +3,12 @@
 Read the modules in this order:
 
 ```
-secrets.py          the commands for single secrets
-values.py           converting values for input and output
-folders.py          reading all secrets under a prefix
-run.py              starting a program with secrets
-environment.py      converting secrets to variables
-transfer.py         import and export
-secret_files.py     .env and JSON files
-foreign_formats.py  recognizing input that would be misread
+secrets.py       the commands for single secrets
+values.py        converting values for input and output
+folders.py       reading all secrets under a prefix
+run.py           starting a program with secrets
+environment.py   converting secrets to variables
+transfer.py      import and export
+secret_files.py  .env and JSON files
 ```
 """

@@ -14,17 +14,14 @@ from dataclasses import dataclass
 import msgspec
 from dotenv.parser import Binding, parse_stream
 
-from secure_store.cli.client.foreign_formats import (
-    CIPHERTEXT_PREFIXES,
-    describe_foreign_format,
-    is_stray_base64,
-)
 from secure_store.vendor.nodekit.formats import encoding, strict_json
 
 _LINE_ENDING = re.compile(r"\r\n?|\n")
 _PLAIN_NAME = re.compile(r"[\w.:@+-]+(/[\w.:@+-]+)*")
-# What a shell expands outside single quotes, but python-dotenv and Node's dotenv do not.
-_SHELL_EXPANSION = re.compile(r"\$[A-Za-z_(]|`[^`]+`")
+# The last line of wrapped base64 parses as `NAME=`, which would put part of a secret into a key.
+_PADDED_BASE64 = re.compile(
+    r"([A-Za-z0-9+/]{4})*[A-Za-z0-9+/]([AQgw]==|[A-Za-z0-9+/][AEIMQUYcgkosw048]=)"
+)
 _USE_JSON = "Alternatively, import JSON, which is exact"
 # Each pattern matches the text after the `=` of a line on which readers disagree.
 _DISPUTED_VALUES = {
@@ -69,7 +66,6 @@ class FileEntry:
     name: str
     value: msgspec.Raw
     line: int = 0
-    warning: str = ""
 
     @property
     def location(self) -> str:
@@ -101,13 +97,11 @@ def _parse_json(text: str) -> list[FileEntry]:
         members = strict_json.decode(text.encode(), dict[str, msgspec.Raw])
     except (ValueError, RecursionError) as e:
         raise FileError(f'expected a JSON object such as {{"NAME": "value"}}: {e}') from None
-    if problem := describe_foreign_format({name: bytes(raw) for name, raw in members.items()}):
-        raise FileError(problem)
     return [FileEntry(name, value) for name, value in members.items()]
 
 
 def _parse_dotenv(text: str) -> Iterator[FileEntry]:
-    lines, endings = ["", *_LINE_ENDING.split(text)], ["", *_LINE_ENDING.findall(text)]
+    endings = ["", *_LINE_ENDING.findall(text)]
     for binding in parse_stream(io.StringIO(text, newline=None)):
         if binding.error or binding.key is not None:  # Anything else is a comment or is blank.
             source = binding.original.string.strip("\n").lstrip()
@@ -119,11 +113,6 @@ def _parse_dotenv(text: str) -> Iterator[FileEntry]:
                 raise FileError(
                     f"line {line}: a carriage return may belong to the value, because the line "
                     f"endings differ: save the file with one kind. {_USE_JSON}"
-                )
-            if is_stray_base64(lines[line - 1], lines[line].strip()):
-                raise FileError(
-                    f"line {line}: it seems to be base64 that belongs to the previous line: join "
-                    'the lines, or put the value in quotes. If it is a name, write it as NAME=""'
                 )
             yield _to_entry(binding, source, line)
 
@@ -138,14 +127,14 @@ def _to_entry(binding: Binding, source: str, line: int) -> FileEntry:
         )
     if name is None or value is None:
         raise FileError(f"line {line}: expected NAME=VALUE with matching quotes, or a # comment")
+    if _PADDED_BASE64.fullmatch(source.rstrip()):
+        raise FileError(
+            f"line {line}: it is both base64 and a name without a value: join it to the previous "
+            'line, or write the name as NAME=""'
+        )
     if not (_PLAIN_NAME.fullmatch(name) or f"'{name}'" in left):
         raise FileError(f"line {line}: the name has unusual characters: put it in single quotes")
     subject = f"line {line}: the value of {name}"
-    if value.startswith(CIPHERTEXT_PREFIXES):
-        raise FileError(
-            f"{subject} seems to be encrypted: decrypt the file, as with `sops -d --output-type "
-            "json FILE` or `dotenvx get`. To store the ciphertext, import JSON"
-        )
     for pattern, problem in _DISPUTED_VALUES.items():
         if re.match(pattern, right, re.DOTALL):
             raise FileError(f"{subject} {problem}. {_USE_JSON}")
@@ -157,12 +146,7 @@ def _to_entry(binding: Binding, source: str, line: int) -> FileEntry:
             f"{subject} has a comment or spaces beside it, which some tools take for part of the "
             f"value: remove them, or put the value in quotes. {_USE_JSON}"
         )
-    warning = (
-        f"{subject} is stored as written, without expanding variables or commands"
-        if quote != "'" and _SHELL_EXPANSION.search(value)
-        else ""
-    )
-    return FileEntry(name, msgspec.Raw(msgspec.json.encode(value)), line, warning)
+    return FileEntry(name, msgspec.Raw(msgspec.json.encode(value)), line)
 
 
 def format_json(secrets: Mapping[str, msgspec.Raw]) -> str:
@@ -175,7 +159,7 @@ def format_dotenv_line(name: str, value: str) -> str:
     quote = '"' if "'" in value else "'"
     if "'" in name or "=" in name or not name:
         raise FileError("a .env file cannot hold this name")
-    if _UNSAFE_IN_QUOTES[quote].search(value) or value.startswith(CIPHERTEXT_PREFIXES):
+    if _UNSAFE_IN_QUOTES[quote].search(value):
         raise FileError("some readers of .env files would change or reject this value")
     left = name if _PLAIN_NAME.fullmatch(name) else f"'{name}'"
     return f"{left}={quote}{value}{quote}\n"

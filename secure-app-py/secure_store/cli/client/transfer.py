@@ -10,7 +10,7 @@ from secure_store.cli.client import folders, secret_files, values
 from secure_store.cli.client.environment import to_shell_variables
 from secure_store.cli.client.folders import Secret
 from secure_store.cli.client.secret_files import FileEntry, FileError
-from secure_store.cli.program import client_options, exit_on_error, run_or_exit, warn
+from secure_store.cli.program import client_options, exit_on_error, run_or_exit
 from secure_store.cli.remote import ConnectionOptions
 from secure_store.client import Conflict, Forbidden, Refused, SecureClient, SecureError
 from secure_store.client.binary import decode_binary
@@ -42,8 +42,7 @@ def import_(
     most 1,024 secrets. The file may be UTF-8 or UTF-16, with any line endings.
 
     python-dotenv parses the lines, so quotes, `export`, comments and multi-line values work. In
-    double quotes, \\n, \\" and \\\\ are escapes. `$NAME` and `$(command)` are stored as written,
-    with a warning.
+    double quotes, \\n, \\" and \\\\ are escapes. `$NAME` and `$(command)` are stored as written.
 
     Tools disagree about the following, so each is an error. JSON can hold every value.
 
@@ -53,11 +52,11 @@ def import_(
     * ${NAME} outside single quotes.
     * A comment or spaces beside an unquoted value, except after `export`.
     * \\n in an unquoted value, unless that is a Windows path.
-    * Base64 that is wrapped over several lines without quotes.
+    * A line that is padded base64, such as KEY=. Write KEY="".
     * A name that occurs twice with different values.
 
-    A file that sops or dotenvx has encrypted is an error. So is a whole response of Vault,
-    Kubernetes or AWS Secrets Manager. The message explains how to extract the secrets.
+    Values are stored as they are, so decrypt a file of sops or dotenvx first, and extract the
+    secrets from a response of Vault, Kubernetes or AWS Secrets Manager.
 
     \b
     secure-store import .env --prefix app/production/
@@ -66,9 +65,6 @@ def import_(
     source = "standard input" if file == "-" else file
     with exit_on_error():
         entries = _read_entries(file, source, folder)
-    for entry in entries:
-        if entry.warning:
-            warn(f"{source}: {entry.warning}")
     if dry_run:
         for entry in entries:
             terminal.print_value(folder + entry.name)

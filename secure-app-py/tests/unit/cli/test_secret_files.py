@@ -92,8 +92,6 @@ def test_undisputed_value_is_read(text: str, value: str) -> None:
         "hunter2 ",
         "hunter2\u00a0",
         "'hunter2\r2'",
-        "ENC[AES256_GCM,data:hunter2]",
-        '"encrypted:hunter2"',
     ],
 )
 def test_disputed_value_is_rejected(text: str) -> None:
@@ -119,19 +117,19 @@ def test_wrapped_base64_is_rejected(width: int, size: int, prefix: str) -> None:
 @pytest.mark.parametrize("size", [16, 32, 64])
 def test_base64_on_a_line_of_its_own_is_rejected(size: int) -> None:
     with pytest.raises(FileError, match="line 2"):
-        parse(b"KEY=\n" + base64.b64encode(Random(size).randbytes(size)))
+        parse(b"API_KEY=\n" + base64.b64encode(Random(size).randbytes(size)))
 
 
 @pytest.mark.parametrize("value", ["0f" * 32, "Zm9v" * 16, "Zm9v" * 10, "short"])
-@pytest.mark.parametrize("line", ["DEBUG=", "API_KEY=", "PASSWORD=", "URL=", 'KEY=""', "\nKEY="])
+@pytest.mark.parametrize("line", ["DEBUG=", "API_KEY=", "PASSWORD=", "URL=", 'KEY=""'])
 def test_empty_value_may_follow_a_long_one(value: str, line: str) -> None:
     assert list(parse_values(f"A={value}\n{line}\n".encode()).values()) == [value, ""]
 
 
 @pytest.mark.parametrize("value", ["$HOME/x", "$(cat key.pem)", "a`date`b"])
-def test_shell_substitution_is_reported_unless_it_is_in_single_quotes(value: str) -> None:
-    entries = parse(f"A={value}\nB=\"{value}\"\nC='{value}'\nD=5$\n".encode())
-    assert [bool(entry.warning) for entry in entries] == [True, True, False, False]
+def test_shell_substitution_is_stored_as_written(value: str) -> None:
+    values = parse_values(f"A={value}\nB=\"{value}\"\nC='{value}'\n".encode())
+    assert values == dict.fromkeys("ABC", value)
 
 
 @pytest.mark.parametrize(
@@ -169,24 +167,3 @@ def test_duplicate_json_member_is_rejected(data: bytes) -> None:
 def test_file_without_secrets_is_rejected(data: bytes) -> None:
     with pytest.raises(FileError):
         parse(data)
-
-
-@pytest.mark.parametrize(
-    ("data", "tool"),
-    [
-        (b"A=ENC[AES256_GCM,data:x]\nsops_mac=ENC[AES256_GCM,data:y]\n", "sops"),
-        (b'{"A": "ENC[AES256_GCM,data:x]", "sops": {"mac": "ENC[AES256_GCM,data:y]"}}', "sops"),
-        (b'{"request_id": "1", "lease_id": "", "lease_duration": 0, "data": {}}', "Vault"),
-        (b'{"data": {"A": "1"}, "metadata": {"deletion_time": "", "version": 1}}', "Vault"),
-        (b'{"apiVersion": "v1", "kind": "Secret", "metadata": {}, "data": {}}', "Kubernetes"),
-        (b'{"ARN": "arn:aws:secretsmanager:x", "SecretString": "{}"}', "AWS"),
-    ],
-)
-def test_envelope_of_another_tool_is_rejected(data: bytes, tool: str) -> None:
-    with pytest.raises(FileError, match=tool):
-        parse(data)
-
-
-def test_secrets_may_have_the_names_that_envelopes_use() -> None:
-    secrets = {"data": {"a": 1}, "metadata": {"b": 2}, "sops": "key", "request_id": "1"}
-    assert parse_values(json.dumps(secrets).encode()) == secrets
