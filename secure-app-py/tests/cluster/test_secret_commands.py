@@ -39,7 +39,7 @@ def folder(store: Store, prefix: str) -> dict[str, object]:
     ("stdin", "value"),
     [
         (b"hunter2\n", "hunter2"),
-        ("caf\u00e9\r\n".encode("utf-16"), "caf\u00e9"),
+        ("caf\u00e9\r\n".encode("utf-8-sig"), "caf\u00e9"),
         (PRIVATE_KEY, PRIVATE_KEY.decode()),
     ],
 )
@@ -50,11 +50,19 @@ def test_set_stores_piped_text(store: Store, stdin: bytes, value: str) -> None:
 
 
 @pytest.mark.parametrize(
-    "stdin", [b"A\0\234\177\20\342", b"A\0B\0", b"\xff\xfe\x91\x4e\x22\x7f", b"0\x82\n\x01"]
+    "stdin",
+    [
+        b"A\0\234\177\20\342",
+        b"A\0B\0",
+        "AB".encode("utf-16"),
+        b"\xff\xfe\x91\x4e\x22\x7f",
+        b"0\x82\n\x01",
+    ],
 )
 def test_binary_input_is_rejected_or_preserved(store: Store, tmp_path: Path, stdin: bytes) -> None:
     rejected = store.command("set", "binary", stdin=stdin)
     assert (rejected.exit_code, "--binary" in rejected.stderr) == (2, True)
+    assert "convert it to UTF-8" in rejected.stderr
     assert store.command("set", "binary", "--binary", stdin=stdin).exit_code == 0
     assert store.command("get", "binary").stdout_bytes == stdin
     assert store.client().get_bytes("binary").value == stdin

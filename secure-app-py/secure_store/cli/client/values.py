@@ -1,6 +1,5 @@
 """Conversion between stored JSON values and the input and output of commands."""
 
-import codecs
 import sys
 
 import msgspec
@@ -13,7 +12,6 @@ from secure_store.vendor.nodekit.formats.json_codec import decode_raw_fields
 from secure_store.vendor.nodekit.system.files import write_durably, write_private
 
 _BINARY_HINT = "add --binary to store it unchanged, as base64"
-_WIDE_MARKS = (codecs.BOM_UTF16_LE, codecs.BOM_UTF16_BE, codecs.BOM_UTF32_BE)
 
 
 def fields_of(value: msgspec.Raw) -> dict[str, msgspec.Raw]:
@@ -36,20 +34,14 @@ def decode_piped_text(data: bytes) -> str:
     a private key, is kept as it is.
 
     Raises:
-        ConfigError: The input is empty, or is not clearly text.
+        ConfigError: The input is empty, or is not UTF-8 text.
     """
     try:
-        text = encoding.decode(data)
+        text = encoding.decode(data, "utf-8-sig")
     except encoding.TextError as e:
         raise ConfigError(f"standard input is {e}; if it is binary, {_BINARY_HINT}") from None
-    # PowerShell writes UTF-16 with a byte order mark. Random bytes may also be valid UTF-16, but
-    # then they hardly ever decode to printable text that contains ASCII.
-    if data.startswith(_WIDE_MARKS):
-        is_text = "".join(text.split()).isprintable() and any(map(str.isascii, text))
-    else:
-        is_text = b"\0" not in data[:2]
-    if not is_text:
-        raise ConfigError(f"standard input is not UTF-8 text: {_BINARY_HINT}")
+    if "\0" in text:  # UTF-16 without a byte order mark is often valid UTF-8.
+        raise ConfigError(f"standard input contains NUL: convert it to UTF-8, or {_BINARY_HINT}")
     line = text.removesuffix("\r\n" if text.endswith("\r\n") else "\n")
     if not line:
         raise ConfigError('standard input is empty: to store an empty value, pass "" as VALUE')

@@ -215,7 +215,8 @@ def raw_lines(path: Path) -> Iterator[bytes]:
     """Yield every line of a sink with its newline. An incomplete last line has none."""
     for segment in _follow_segments(path):
         with segment.open("rb") as f:
-            # PowerShell's `>` writes UTF-16.
+            # PowerShell's `>` writes UTF-16. `encoding.decode` would also take a zeroed first byte
+            # for UTF-16, and the damaged log would then pass as one with an incomplete last line.
             if f.peek(2)[:2] in (codecs.BOM_UTF16_LE, codecs.BOM_UTF16_BE):
                 with io.TextIOWrapper(f, "utf-16", errors="replace", newline="\n") as text:
                     yield from (line.encode() for line in text)

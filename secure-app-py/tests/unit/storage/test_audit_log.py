@@ -582,6 +582,16 @@ async def test_changed_line_endings_and_encoding_are_not_reported_as_edit(
     assert verify_file(keyring, path) is VerifyCode.EDIT
 
 
+async def test_zeroed_first_byte_is_reported_as_edit(keyring, tmp_path) -> None:
+    path = tmp_path / "audit.log"
+    log = open_log(keyring, path)
+    for name in ("one", "two"):
+        await append_entry(log, name)
+    log.stop()
+    path.write_bytes(b"\0" + path.read_bytes()[1:])
+    assert verify_file(keyring, path) is VerifyCode.EDIT
+
+
 def full_disk():
     def write(*_: object) -> int:  # A `Mock` would keep the view of the sink's buffer alive.
         raise OSError(errno.ENOSPC, "injected")
