@@ -4,7 +4,6 @@ The client commands also import this module, so it imports the node's modules on
 """
 
 import os
-import re
 import sys
 from collections.abc import Callable
 from contextlib import suppress
@@ -29,17 +28,6 @@ SECRET_ID_VARIABLE = "SECURE_STORE_SECRET_ID"  # noqa: S105 - the name of the va
 def expand_path(path: str | Path) -> Path:
     """Expand a leading `~`, which shells leave alone in an argument such as `--out=~/a`."""
     return Path(os.path.expanduser(path))
-
-
-def describe_secret_file(name: str) -> str:
-    """Return a file's name for an error message, unless the name may be the secret itself.
-
-    A slash alone does not indicate a path, because base64 contains slashes. The name must look like
-    a path, or its first component must exist.
-    """
-    looks_like_path = re.search(r"^[~.]*/[a-z_.-]+(/|$)|\\|\.[a-z]{2,6}$", name)
-    first_component = re.sub(r"(?<=[^/])/.*", "", name)
-    return name if looks_like_path or os.path.exists(expand_path(first_component)) else "<hidden>"
 
 
 def echo(text: str) -> None:

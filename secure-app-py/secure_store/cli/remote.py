@@ -13,7 +13,7 @@ from dataclasses import dataclass
 import click
 import msgspec
 
-from secure_store.cli.common import TOKEN_VARIABLE, describe_secret_file, expand_path
+from secure_store.cli.common import TOKEN_VARIABLE, expand_path
 from secure_store.cli.failures import CommandError
 from secure_store.cli.parsing import Decorator, option_group
 from secure_store.client import NewToken, Refused, SecureClient, SecureError, Unavailable
@@ -128,7 +128,8 @@ def read_token(path: str | None) -> str:
             token = _read_stdin_line() if path == "-" else encoding.read_stripped(expand_path(path))
         except (OSError, ValueError) as e:
             reason = getattr(e, "strerror", None) or e
-            raise ConfigError(f"--token_file: {describe_secret_file(path)}: {reason}") from None
+            # The name is not quoted, because it may be the token itself.
+            raise ConfigError(f"--token_file: {reason}") from None
         missing_message = f"--token_file: {path} contains no token"
     token = _unwrap_token(encoding.strip(token))
     if not token:
@@ -142,12 +143,7 @@ def _follow_token(path: str | None) -> Token | None:
     """Return the `token` argument of a client. A file is read again while the command runs."""
     if path is None or path == "-":
         return read_token(path)
-    # The first read uses the name as it was typed. On Windows, `Path` turns the slashes of a
-    # misplaced secret into backslashes, and an error would then print the secret as a file name.
-    original = expand_path(path)
-    return follow_token_file(
-        original, lambda file: read_token(path if file == original else str(file))
-    )
+    return follow_token_file(expand_path(path), lambda file: read_token(str(file)))
 
 
 def _unwrap_token(text: str) -> str:

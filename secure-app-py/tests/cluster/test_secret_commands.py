@@ -87,13 +87,10 @@ def test_assignment_never_becomes_a_key_name(store: Store, arguments: tuple[str,
     assert store.audit_entries("hunter2") == []
 
 
-@pytest.mark.parametrize(("key", "sibling"), [("/app/db", "/app/b"), ("a/./b", "a/./c")])
-def test_stray_slash_is_rejected_unless_such_keys_exist(
-    store: Store, key: str, sibling: str
-) -> None:
+@pytest.mark.parametrize("key", ["/app/db", "a/./b"])
+def test_stray_slash_needs_force(store: Store, key: str) -> None:
     assert store.command("set", key, "x").exit_code == 2
     assert store.command("set", key, "x", "--force").exit_code == 0
-    assert store.command("set", sibling, "x").exit_code == 0
 
 
 def test_get_selects_a_field_or_a_version(store: Store) -> None:

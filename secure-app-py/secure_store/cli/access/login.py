@@ -8,12 +8,7 @@ import msgspec
 
 from secure_store.cli.access.credentials import deliver, report_file, warn_about_roles
 from secure_store.cli.client.values import read_file
-from secure_store.cli.common import (
-    SECRET_ID_VARIABLE,
-    TOKEN_VARIABLE,
-    describe_secret_file,
-    expand_path,
-)
+from secure_store.cli.common import SECRET_ID_VARIABLE, TOKEN_VARIABLE, expand_path
 from secure_store.cli.parsing import Command
 from secure_store.cli.remote import ConnectionOptions, connection_options
 from secure_store.client import NewSecretId, NewToken, SecureClient
@@ -124,9 +119,9 @@ def _read_credential(option: str, file: str, description: str, out: str | None) 
         if file != "-":
             expand_path(file).stat()
     except OSError as e:
+        # The name is not quoted, because it may be the credential itself.
         raise ConfigError(
-            f"{option}: {describe_secret_file(file)}: {e.strerror}. Pass the name of a file that "
-            f"contains the {description}"
+            f"{option}: {e.strerror}. Pass the name of a file that contains the {description}"
         ) from None
     if out and expand_path(out).resolve() == expand_path(file).resolve():
         raise ConfigError(f"--out: {out} contains the {description} and will not be overwritten")

@@ -21,14 +21,13 @@ from secure_store.cli.program import (
 from secure_store.cli.remote import ConnectionOptions
 from secure_store.client import SecureClient, Written
 from secure_store.client.binary import decode_binary, encode_binary
+from secure_store.core.access.policy import has_irregular_segment
 from secure_store.vendor.nodekit.cli import commands, terminal
 from secure_store.vendor.nodekit.config.command_line import StrictCommand
 from secure_store.vendor.nodekit.config.errors import ConfigError
 from secure_store.vendor.nodekit.formats.json_codec import unquote_json
 
 _ASSIGNMENT = re.compile(r"[A-Za-z_][\w.-]*=.")
-# Matches a key up to its first empty or `.` segment.
-_IRREGULAR_START = re.compile(r"(?:[^/]+/)*?\.?(?:/|\Z)")
 _version_option = click.option("--version", type=click.IntRange(1), help="Number of the version.")
 
 
@@ -121,7 +120,7 @@ def set_(
     must be UTF-8. A binary value may have 767 KiB, and is stored as {"$base64": "..."}.
 
     KEY=VALUE is rejected, and so is a key with an empty or "." segment, such as /app/db. Such a key
-    is accepted with --force, or if the token can already list a key that starts in the same way.
+    is accepted with --force.
 
     \b
     secure-store set app/password < password.txt
@@ -134,7 +133,7 @@ def set_(
     if binary and as_json:
         raise click.UsageError("--binary and --json cannot be combined")
     if not force:
-        _reject_mistaken_key(connection, key, value if file is None else "")
+        _reject_mistaken_key(key, value if file is None else "")
     with exit_on_error():
         parsed = _read_value(value, file, binary=binary, as_json=as_json)
     ttl_ms = None if ttl_s is None else round(ttl_s * 1000)
@@ -142,29 +141,16 @@ def set_(
     _report_change(key, written, as_json)
 
 
-def _reject_mistaken_key(connection: ConnectionOptions, key: str, value: str | None) -> None:
-    """Exit if a key looks like a mistake, unless the store already has keys that start like it.
-
-    The exception keeps existing scripts working. Only the start of the key is sent to the store,
-    because the rest may be a secret, and key names are written to the audit log.
-    """
+def _reject_mistaken_key(key: str, value: str | None) -> None:
+    """Exit if a key may contain a secret, which the audit log would record, or has a bad path."""
     name, equals, _ = key.partition("=")
     if equals and (value is None or _ASSIGNMENT.match(value)):
-        start = name + equals
         problem = f"KEY=VALUE is not supported: pass the value of {name} on standard input"
-    elif key and (irregular_start := _IRREGULAR_START.match(key)):
-        start = irregular_start[0]
+    elif key and has_irregular_segment(key):
         problem = f"the key {key!r} has an empty or '.' segment, which Vault clients cannot read"
     else:
         return
-
-    async def is_in_use(store: SecureClient) -> bool:
-        async for _ in store.list(start):
-            return True
-        return False
-
-    if not run_or_exit(connection, is_in_use):
-        commands.fail(f"{problem} (--force accepts the key as it is)", 2)
+    commands.fail(f"{problem} (--force accepts the key as it is)", 2)
 
 
 def _read_value(value: str | None, file: str | None, *, binary: bool, as_json: bool) -> Any:

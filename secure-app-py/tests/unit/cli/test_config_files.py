@@ -173,7 +173,7 @@ def test_commands_normalize_flags_and_expand_paths(tmp_path: Path, monkeypatch, 
         assert script.main(["audit", "verify", flag, "d"]) == 2
         assert "error: d is not a node's data directory" in capsys.readouterr().err
     assert script.main(["token", "list", "--cert=~/a.crt", "--token-file=t"]) == 2
-    assert "--token_file: <hidden>: No such file" in capsys.readouterr().err
+    assert "--token_file: No such file" in capsys.readouterr().err
     assert script.main(["token", "bootstrap", "~/t.json", "--name", "--role"]) == 2
     assert "'--name': the value is missing" in capsys.readouterr().err
     assert script.main(["audit", "verify", "--data_dri=d"]) == 2

@@ -46,17 +46,11 @@ def test_usage_error_omits_the_secret(command, monkeypatch):
 
 
 @pytest.mark.parametrize("command", [f"get k {PIN} --token_file", "login --jwt_file"])
-@pytest.mark.parametrize(
-    "name", ["web.tokn", "/var/run/stor/jwt", "secrets/tokn", "secrets/wbe/token"]
-)
-def test_usage_error_names_a_mistyped_file(command, name, monkeypatch, tmp_path):
-    (tmp_path / "secrets").mkdir()
-    monkeypatch.chdir(tmp_path)
+def test_usage_error_names_the_flag_of_a_missing_file(command, monkeypatch, tmp_path):
     monkeypatch.setattr(process, "program", "secure-store")
-    result = CliRunner().invoke(main, [*command.split(), name], env=VARIABLES)
-    assert (result.exit_code, name.split("/")[-1] + ":" in result.output) == (2, True), (
-        result.output
-    )
+    result = CliRunner().invoke(main, [*command.split(), str(tmp_path / "tokn")], env=VARIABLES)
+    assert result.exit_code == 2
+    assert f"{command.split()[-1]}: No such file" in result.output
 
 
 def test_usage_error_states_why_a_file_is_inaccessible(monkeypatch, tmp_path):
@@ -70,4 +64,6 @@ def test_usage_error_states_why_a_file_is_inaccessible(monkeypatch, tmp_path):
     monkeypatch.setattr(process, "program", "secure-store")
     monkeypatch.setattr(Path, "stat", deny_access)
     result = CliRunner().invoke(main, ["login", "--jwt_file", str(file)], env=VARIABLES)
-    assert (result.exit_code, "jwt: Permission denied" in result.output) == (2, True), result.output
+    assert (result.exit_code, "file: Permission denied" in result.output) == (2, True), (
+        result.output
+    )
