@@ -1,6 +1,7 @@
 """The `cert` and `key` commands, which generate and rotate key material."""
 
 import asyncio
+import re
 import sqlite3
 import time
 from contextlib import closing
@@ -67,8 +68,8 @@ class _KeyGroup(Group):
     """The `key` group, in which `key FILE` is short for `key make FILE`."""
 
     def parse_args(self, ctx: click.Context, args: list[str]) -> list[str]:
-        """Insert `make` before a single argument that is not a subcommand or a help flag."""
-        is_file = len(args) == 1 and args[0] not in (*self.commands, *ctx.help_option_names)
+        """Insert `make` before a single path. A plain word may be a mistyped subcommand."""
+        is_file = len(args) == 1 and re.search(r"[./\\]", args[0])
         if is_file and not ctx.resilient_parsing:
             args = ["make", *args]
         return super().parse_args(ctx, args)
