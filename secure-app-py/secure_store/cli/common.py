@@ -30,11 +30,6 @@ def expand_path(path: str | Path) -> Path:
     return Path(os.path.expanduser(path))
 
 
-def echo(text: str) -> None:
-    """Write a line to standard output."""
-    print(text)  # noqa: T201 - command output
-
-
 def warn(text: str) -> None:
     """Write a line to standard error."""
     print(text, file=sys.stderr)  # noqa: T201 - command output

@@ -9,20 +9,17 @@ which any user can read, because applications mount that directory under their o
 run keeps the files that are still valid, and completes the work of an interrupted run.
 """
 
-import hashlib
 import os
 import secrets
 import sys
 from collections.abc import Sequence
 from pathlib import Path
 
-import msgspec
-
 from secure_store.cli.common import TOKEN_VARIABLE
 from secure_store.config import DEFAULT_CERT, DEFAULT_KEY, ENV_PREFIX, ConfigError
 from secure_store.core.access.tokens import TOKEN_PREFIX
 from secure_store.storage.keyring import make_master_key
-from secure_store.storage.static_access import MIN_TOKEN_LENGTH
+from secure_store.storage.static_access import MIN_TOKEN_LENGTH, StaticToken, encode_tokens_file
 from secure_store.transport.tls import (
     certificate_hosts,
     certificate_problems,
@@ -117,9 +114,8 @@ def prepare(
         token = token_file.read_text(encoding="ascii").strip()
     token = token or TOKEN_PREFIX + secrets.token_urlsafe(32)
     _write_readable(token_file, f"{token}\n".encode())
-    digest = hashlib.sha256(token.encode()).hexdigest()
-    entry = {"name": "dev", "roles": ["admin"], "sha256": digest}
-    _write_readable(secrets_dir / TOKENS_FILE, msgspec.json.encode([entry]))
+    entry = StaticToken.from_secret("dev", ("admin",), token)
+    _write_readable(secrets_dir / TOKENS_FILE, encode_tokens_file([entry]))
     return token
 
 

@@ -9,11 +9,9 @@ from secure_store.cli.common import TOKEN_VARIABLE
 from secure_store.cli.remote import DEFAULT_CERT
 from secure_store.client import (
     InvalidArgument,
-    Refused,
     SecureClient,
     SecureError,
     Unavailable,
-    Written,
 )
 from secure_store.vendor.nodekit.cli import commands, dev_cluster, layouts, terminal
 from secure_store.vendor.nodekit.config.errors import ConfigError
@@ -73,23 +71,6 @@ def exit_on_error() -> Iterator[None]:
         commands.fail(str(e), 1)
 
 
-@contextmanager
-def naming(key: str) -> Iterator[None]:
-    """Add a key's name to the message of a rejected request."""
-    try:
-        yield
-    except Refused as e:
-        if isinstance(e, InvalidArgument) and e.is_local:
-            raise
-        raise SecureError(f"{key}: {e}") from None
-
-
 def warn(message: str) -> None:
     """Print a warning to standard error."""
     terminal.echo(f"secure-store: {terminal.escape(message)}", error=True)
-
-
-def warn_if_degraded(written: Written) -> None:
-    """Print a warning if only the primary has stored a write."""
-    if written.degraded:
-        warn("written to the primary only: the replica is unreachable")

@@ -19,13 +19,18 @@ DEMO_TOKENS = {"token-user-ABC": "user", "token-admin-123": "admin"}
 MIN_TOKEN_LENGTH = 22
 
 
-class StaticToken(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
+class StaticToken(msgspec.Struct, frozen=True, forbid_unknown_fields=True, omit_defaults=True):
     """An entry of `--tokens_file`. It contains either the token or its SHA-256 in hex."""
 
     name: str
     roles: tuple[str, ...]
     sha256: str = ""
     token: str = ""
+
+    @classmethod
+    def from_secret(cls, name: str, roles: tuple[str, ...], secret: str) -> StaticToken:
+        """Return the entry that contains only the hash of a token."""
+        return cls(name, roles, plain_hash(secret).hex())
 
 
 class AccessFiles:
@@ -114,6 +119,11 @@ def load_tokens(config: Config) -> dict[bytes, Principal]:
 def read_tokens_file(path: Path) -> list[StaticToken]:
     """Parse a tokens file, or raise `ConfigError`."""
     return _read_json(path, "--tokens_file", list[StaticToken])
+
+
+def encode_tokens_file(entries: list[StaticToken]) -> bytes:
+    """Return the content of a tokens file."""
+    return msgspec.json.format(msgspec.json.encode(entries)) + b"\n"
 
 
 def load_policies(config: Config) -> dict[str, tuple[Rule, ...]] | None:

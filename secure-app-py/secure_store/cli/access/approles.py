@@ -11,29 +11,21 @@ from secure_store.cli.access.credentials import (
     deliver,
     duration_option,
     out_option,
+    parse_role_name,
+    print_json,
     report_file,
     report_revocation,
     warn_about_roles,
 )
-from secure_store.cli.common import (
-    echo,
-    format_time,
-    warn,
-)
+from secure_store.cli.common import format_time, warn
 from secure_store.cli.parsing import Group
 from secure_store.cli.remote import ConnectionOptions, connection_options, run_admin_request
 from secure_store.client import NotFound, SecureClient
-from secure_store.core.access.policy import check_role_name
 from secure_store.vendor.nodekit.cli import terminal
+from secure_store.vendor.nodekit.cli.terminal import echo
 from secure_store.vendor.nodekit.system import process
 
-
-def _parse_name(name: str) -> str:
-    check_role_name(name)  # click reports its ValueError as a usage error.
-    return name
-
-
-_name_argument = click.argument("name", type=_parse_name)
+_name_argument = click.argument("name", type=parse_role_name)
 
 approle_group = Group(
     "approle",
@@ -94,7 +86,7 @@ def put_approle(
                 f"from {previous[field]} to its default"
             )
     warn_about_roles(approle["undefined_roles"])
-    _print_json(approle)
+    print_json(approle)
 
 
 @approle_group.command("get", examples=["main.py approle get web"])
@@ -102,11 +94,7 @@ def put_approle(
 @connection_options()
 def get_approle(connection: ConnectionOptions, name: str) -> None:
     """Print an AppRole's role ID and settings as JSON."""
-    _print_json(run_admin_request(connection, lambda client: client.approle(name)))
-
-
-def _print_json(value: object) -> None:
-    echo(msgspec.json.format(msgspec.json.encode(value)).decode())
+    print_json(run_admin_request(connection, lambda client: client.approle(name)))
 
 
 @approle_group.command("list", examples=["main.py approle list"])

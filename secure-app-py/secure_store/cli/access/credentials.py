@@ -1,18 +1,20 @@
-"""Options and output that the commands for tokens and AppRoles share."""
+"""Options and output that the commands for policies, tokens and AppRoles share."""
 
 import os
-import sys
 from collections.abc import Awaitable, Callable, Iterable
 from datetime import timedelta
 from pathlib import Path
 
 import click
+import msgspec
 
-from secure_store.cli.common import echo, expand_path, format_time, warn
+from secure_store.cli.common import expand_path, format_time, warn
 from secure_store.cli.failures import CommandError
 from secure_store.cli.parsing import Decorator
 from secure_store.cli.remote import ConnectionOptions, run_admin_request
 from secure_store.client import NewSecretId, NewToken, SecureClient, SecureError, Written
+from secure_store.core.access.policy import check_role_name
+from secure_store.vendor.nodekit.cli.terminal import echo
 from secure_store.vendor.nodekit.config.errors import ConfigError
 from secure_store.vendor.nodekit.system import process
 from secure_store.vendor.nodekit.system.files import unlink, write_durably, write_private
@@ -80,7 +82,6 @@ def deliver[T: (NewToken, NewSecretId)](
                 write_durably(path, render(credential).encode() + b"\n", is_secret=True)
             else:
                 echo(render(credential))
-                sys.stdout.flush()
         except OSError as e:
             try:
                 await revoke(client, credential)
@@ -151,3 +152,14 @@ def report_revocation(message: str, result: Written) -> int:
         return 3
     echo(message)
     return 0
+
+
+def parse_role_name(name: str) -> str:
+    """Return the name of a role or an AppRole if it is well formed."""
+    check_role_name(name)  # click reports its ValueError as a usage error.
+    return name
+
+
+def print_json(value: object) -> None:
+    """Print a value as indented JSON."""
+    echo(msgspec.json.format(msgspec.json.encode(value)).decode())

@@ -1,30 +1,38 @@
 """The `policy` commands: get, list, put, delete and check."""
 
-from collections.abc import Callable
 from typing import Any
 
 import click
 import msgspec
 
-from secure_store.cli.access.credentials import report_revocation, report_warnings
+from secure_store.cli.access.credentials import (
+    parse_role_name,
+    print_json,
+    report_revocation,
+    report_warnings,
+)
 from secure_store.cli.client.values import read_file
-from secure_store.cli.common import echo
 from secure_store.cli.parsing import Group
 from secure_store.cli.remote import ConnectionOptions, connection_options, run_admin_request
 from secure_store.core.access.policy import (
     VERBS,
     Effect,
-    PolicyError,
     Rule,
     Verb,
     check_key,
-    check_role_name,
     check_rules,
     effective_rules,
     find_effective_rule,
 )
+from secure_store.vendor.nodekit.cli.terminal import echo
 from secure_store.vendor.nodekit.config.errors import ConfigError
 from secure_store.vendor.nodekit.formats import strict_json
+
+
+def _parse_key(key: str) -> str:
+    check_key(key)  # click reports its ValueError as a usage error.
+    return key
+
 
 policy_group = Group(
     "policy",
@@ -39,13 +47,11 @@ policy_group = Group(
 
 
 @policy_group.command("get", examples=["main.py policy get user"])
-@click.argument("role")
+@click.argument("role", type=parse_role_name)
 @connection_options()
 def get_policy(connection: ConnectionOptions, role: str) -> None:
     """Print the rules of a role as JSON."""
-    _validate(role, check_role_name)
-    rules = run_admin_request(connection, lambda client: client.policy(role))
-    echo(msgspec.json.format(msgspec.json.encode(rules)).decode())
+    print_json(run_admin_request(connection, lambda client: client.policy(role)))
 
 
 @policy_group.command("list", examples=["main.py policy list"])
@@ -68,7 +74,7 @@ def list_policies(connection: ConnectionOptions) -> None:
         'echo \'[{"pattern":"a/*","verbs":["read"]}]\' | main.py policy put reader -',
     ],
 )
-@click.argument("role")
+@click.argument("role", type=parse_role_name)
 @click.argument("file")
 @connection_options()
 def put_policy(connection: ConnectionOptions, role: str, file: str) -> None:
@@ -109,7 +115,6 @@ def put_policy(connection: ConnectionOptions, role: str, file: str) -> None:
     stopped. The audit action `policies_file` records a fingerprint of each role at each start and
     after each change.
     """
-    _validate(role, check_role_name)
     rules = msgspec.to_builtins(_read_rules(file, role, require_role=True))
     result = run_admin_request(connection, lambda client: client.put_policy(role, rules))
     note = " (the replica is unreachable)" if result.degraded else ""
@@ -118,7 +123,7 @@ def put_policy(connection: ConnectionOptions, role: str, file: str) -> None:
 
 
 @policy_group.command("delete", examples=["main.py policy delete billing"])
-@click.argument("role")
+@click.argument("role", type=parse_role_name)
 @connection_options()
 def delete_policy(connection: ConnectionOptions, role: str) -> int:
     """Delete the policy that `policy put` has stored.
@@ -129,7 +134,6 @@ def delete_policy(connection: ConnectionOptions, role: str) -> int:
 
     Exit code 3 means that the replica is unreachable and will apply this when it reconnects.
     """
-    _validate(role, check_role_name)
     result = run_admin_request(connection, lambda client: client.delete_policy(role))
     return report_revocation(f"deleted the stored policy of {role}", result)
 
@@ -141,9 +145,9 @@ def delete_policy(connection: ConnectionOptions, role: str) -> int:
         "main.py policy check billing read billing/keys/1 --file policies.json",
     ],
 )
-@click.argument("role")
+@click.argument("role", type=parse_role_name)
 @click.argument("verb", type=click.Choice(VERBS))
-@click.argument("key")
+@click.argument("key", type=_parse_key)
 @click.option(
     "--file",
     metavar="FILE",
@@ -158,8 +162,6 @@ def check_policy(
     This command prints the deciding rule. It exits with 0 if access is allowed, and with 1 if
     access is denied.
     """
-    _validate(role, check_role_name)
-    _validate(key, check_key)
     if file is not None:
         rule = find_effective_rule(effective_rules(_read_rules(file, role)), verb, key)
         allowed = rule is not None and rule.effect is Effect.ALLOW
@@ -188,10 +190,3 @@ def _read_rules(source: str, role: str, *, require_role: bool = False) -> tuple[
     except (ValueError, RecursionError) as e:  # ValueError covers PolicyError and msgspec's errors.
         raise ConfigError(f"{source}: {e}") from None
     return rules
-
-
-def _validate(text: str, check: Callable[[str], object]) -> None:
-    try:
-        check(text)
-    except PolicyError as e:
-        raise ConfigError(str(e)) from None

@@ -1,13 +1,10 @@
 """The `token` commands: create, list, renew, revoke, adopt and bootstrap."""
 
-import hashlib
 import secrets
-import sys
-from collections.abc import Awaitable, Callable, Sequence
+from collections.abc import Awaitable, Callable
 from dataclasses import asdict, dataclass
 from datetime import timedelta
 from operator import attrgetter
-from typing import TYPE_CHECKING
 
 import click
 import msgspec
@@ -16,22 +13,21 @@ from secure_store.cli.access.credentials import (
     deliver,
     duration_option,
     out_option,
+    parse_role_name,
     report_file,
     report_revocation,
     warn_about_roles,
 )
-from secure_store.cli.common import TOKEN_VARIABLE, echo, expand_path, format_time, warn
+from secure_store.cli.common import TOKEN_VARIABLE, expand_path, format_time, warn
 from secure_store.cli.parsing import Group, option_group
 from secure_store.cli.remote import ConnectionOptions, connection_options, run_admin_request
 from secure_store.client import NewToken, SecureClient, Written
-from secure_store.core.access.policy import PolicyError, check_role_name
 from secure_store.core.access.tokens import TOKEN_PREFIX, is_static
+from secure_store.vendor.nodekit.cli import terminal
+from secure_store.vendor.nodekit.cli.terminal import echo
 from secure_store.vendor.nodekit.config.errors import ConfigError
 from secure_store.vendor.nodekit.system import process
 from secure_store.vendor.nodekit.system.files import unlink, write_durably, write_private
-
-if TYPE_CHECKING:
-    from secure_store.storage.static_access import StaticToken
 
 token_group = Group(
     "token",
@@ -192,26 +188,18 @@ def list_tokens(connection: ConnectionOptions, as_json: bool) -> None:
     been removed from the tokens file is shown as "ended", until it expires or is revoked.
     """
     tokens = run_admin_request(connection, lambda client: client.tokens())
-    if as_json:
-        for token in tokens:
-            echo(msgspec.json.encode(token).decode())
-        return
-    rows = [("ACCESSOR", "ROLES", "EXPIRES", "USES LEFT", "PARENT", "NAME", "LIMITED BY")]
-    rows += [
-        (
-            token["accessor"],
-            ",".join(token["roles"]),
-            "ended" if token.get("ended") else format_time(token["expires_ms"]),
-            "" if token["uses_left"] is None else str(token["uses_left"]),
-            token["parent"] or "",
-            token["name"],
-            ",".join(token["limited_by"]),
-        )
-        for token in tokens
-    ]
-    widths = [max(map(len, column)) for column in zip(*rows, strict=True)]
-    for row in rows:
-        echo("  ".join(cell.ljust(width) for cell, width in zip(row, widths, strict=True)).rstrip())
+    if not as_json:
+        tokens = [
+            {
+                **token,
+                "roles": ",".join(token["roles"]),
+                "expires": "ended" if token.get("ended") else format_time(token["expires_ms"]),
+                "limited_by": ",".join(token["limited_by"]),
+            }
+            for token in tokens
+        ]
+    columns = ("accessor", "roles", "expires", "uses_left", "parent", "name", "limited_by")
+    terminal.print_table(columns, tokens, always_json=as_json)
 
 
 @token_group.command(
@@ -287,6 +275,7 @@ def adopt_tokens(connection: ConnectionOptions, name: str) -> int:
     "--role",
     "roles",
     multiple=True,
+    type=parse_role_name,
     default=("admin",),
     help="A role. Can be repeated. Default: admin.",
 )
@@ -312,14 +301,9 @@ def bootstrap_token(file: str, roles: tuple[str, ...], name: str) -> None:
     them valid again.
     """
     # The subcommands that contact a node start faster without its configuration and storage.
-    from secure_store.storage.static_access import StaticToken, read_tokens_file
+    from secure_store.storage.static_access import StaticToken, encode_tokens_file, read_tokens_file
 
     path = expand_path(file)
-    try:
-        for role in roles:
-            check_role_name(role)
-    except PolicyError as e:
-        raise ConfigError(f"--role: {e}") from None
     if not name or name != name.strip():
         raise ConfigError(f"--name: {name!r} must not be empty, or start or end with a space")
     entries = read_tokens_file(path) if path.exists() else []
@@ -327,8 +311,8 @@ def bootstrap_token(file: str, roles: tuple[str, ...], name: str) -> None:
         raise ConfigError(f"--name: {name!r} is not printable or is already used in {path}")
 
     token = TOKEN_PREFIX + secrets.token_urlsafe(32)
-    entries.append(StaticToken(name, roles, hashlib.sha256(token.encode()).hexdigest()))
-    content = _encode_tokens_file(entries)
+    entries.append(StaticToken.from_secret(name, roles, token))
+    content = encode_tokens_file(entries)
     previous_content = path.read_bytes() if path.exists() else None
     try:
         if previous_content is None:
@@ -340,22 +324,9 @@ def bootstrap_token(file: str, roles: tuple[str, ...], name: str) -> None:
 
     try:
         echo(token)
-        sys.stdout.flush()
     except OSError as e:  # The user never received the token, so remove it from the file.
         if previous_content is None:
             unlink(path)
         else:
             write_durably(path, previous_content, is_secret=True)
         raise ConfigError(f"cannot print the token, so {path} was left unchanged: {e}") from None
-
-
-def _encode_tokens_file(entries: Sequence[StaticToken]) -> bytes:
-    rows = [
-        {
-            "name": entry.name,
-            "roles": entry.roles,
-            **({"token": entry.token} if entry.token else {"sha256": entry.sha256}),
-        }
-        for entry in entries
-    ]
-    return msgspec.json.format(msgspec.json.encode(rows)) + b"\n"

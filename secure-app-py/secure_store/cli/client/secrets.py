@@ -11,15 +11,9 @@ import msgspec
 
 from secure_store.cli.client import values
 from secure_store.cli.common import format_time
-from secure_store.cli.program import (
-    client_options,
-    exit_on_error,
-    naming,
-    run_or_exit,
-    warn_if_degraded,
-)
+from secure_store.cli.program import client_options, exit_on_error, run_or_exit, warn
 from secure_store.cli.remote import ConnectionOptions
-from secure_store.client import SecureClient, Written
+from secure_store.client import InvalidArgument, Refused, SecureClient, SecureError, Written
 from secure_store.client.binary import decode_binary, encode_binary
 from secure_store.core.access.policy import has_irregular_segment
 from secure_store.vendor.nodekit.cli import commands, terminal
@@ -34,9 +28,15 @@ _version_option = click.option("--version", type=click.IntRange(1), help="Number
 def _run_on_key[T](
     connection: ConnectionOptions, key: str, operation: Callable[[SecureClient], Awaitable[T]]
 ) -> T:
+    """Call `run_or_exit`, and add the key's name to the message of a rejected request."""
+
     async def run(store: SecureClient) -> T:
-        with naming(key):
+        try:
             return await operation(store)
+        except Refused as e:
+            if isinstance(e, InvalidArgument) and e.is_local:
+                raise
+            raise SecureError(f"{key}: {e}") from None
 
     return run_or_exit(connection, run)
 
@@ -212,7 +212,8 @@ def _describe_version(version: dict[str, Any]) -> dict[str, Any]:
 def _report_change(key: str, written: Written, as_json: bool) -> None:
     if as_json:
         terminal.print_value({"key": key, "version": written.version}, always_json=True)
-    warn_if_degraded(written)
+    if written.degraded:
+        warn("written to the primary only: the replica is unreachable")
 
 
 @click.command(cls=StrictCommand, short_help="Delete a secret, so that it can still be restored.")

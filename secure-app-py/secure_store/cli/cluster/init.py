@@ -4,24 +4,24 @@ The generated commands omit `--require_prepared_dir`, so that deleting the direc
 new pair.
 """
 
-import hashlib
 import secrets
 from collections.abc import Sequence
 from dataclasses import dataclass
 from pathlib import Path, PurePosixPath
 
 import click
-import msgspec
 
 from secure_store.cli.cluster.quorums import WITNESS
-from secure_store.cli.common import echo, expand_path
+from secure_store.cli.common import expand_path
 from secure_store.cli.parsing import Command
 from secure_store.cli.remote import CERT_VARIABLE, URL_VARIABLE
 from secure_store.config import ENV_PREFIX, WITNESS_ENV_PREFIX, Address, ConfigError
 from secure_store.core.access.tokens import TOKEN_PREFIX
 from secure_store.storage.data_dir import SERVICE, WITNESS_MEMBER
 from secure_store.storage.keyring import make_master_key
+from secure_store.storage.static_access import StaticToken, encode_tokens_file
 from secure_store.transport.tls import make_certificate
+from secure_store.vendor.nodekit.cli.terminal import echo
 from secure_store.vendor.nodekit.deployment.init_command import init_options
 from secure_store.vendor.nodekit.deployment.instructions import TOKEN_FILE, format_instructions
 from secure_store.vendor.nodekit.deployment.plan import (
@@ -174,12 +174,7 @@ def _write_files(root: Path, layout: Layout) -> None:
         certificates[name] = (root / name / "node.crt").read_bytes()
 
     token = TOKEN_PREFIX + secrets.token_urlsafe(32)
-    entry = {
-        "name": "ops",
-        "roles": ["admin"],
-        "sha256": hashlib.sha256(token.encode()).hexdigest(),
-    }
-    tokens_file = msgspec.json.format(msgspec.json.encode([entry])) + b"\n"
+    tokens_file = encode_tokens_file([StaticToken.from_secret("ops", ("admin",), token)])
     for name, peer in (NODE_NAMES, NODE_NAMES[::-1]):
         make_master_key(root / name / "master.key")
         files.write_private(root / name / "tokens.json", tokens_file)

@@ -2,7 +2,6 @@
 
 import click
 
-from secure_store.cli.common import echo
 from secure_store.cli.parsing import Command
 from secure_store.cli.remote import (
     ConnectionOptions,
@@ -10,6 +9,7 @@ from secure_store.cli.remote import (
     resolve_single_url,
     run_admin_request,
 )
+from secure_store.vendor.nodekit.cli.terminal import echo
 
 
 @click.command(

@@ -12,13 +12,7 @@ from pathlib import Path
 import click
 import msgspec
 
-from secure_store.cli.common import (
-    TOKEN_VARIABLE,
-    NodeOptions,
-    echo,
-    expand_path,
-    node_options,
-)
+from secure_store.cli.common import TOKEN_VARIABLE, NodeOptions, expand_path, node_options
 from secure_store.cli.failures import CommandError
 from secure_store.cli.maintenance.backup import open_backup
 from secure_store.cli.parsing import Group
@@ -35,6 +29,7 @@ from secure_store.storage.audit.audit_files import raw_lines, read_tail, segment
 from secure_store.storage.database.database import Database
 from secure_store.storage.keyring import Keyring
 from secure_store.vendor.nodekit.cli import progress
+from secure_store.vendor.nodekit.cli.terminal import echo
 from secure_store.vendor.nodekit.config.tls import client_context
 
 _FOREIGN_EXIT_CODE = 17  # Follows the codes of `VerifyCode`, because it can mean tampering too.

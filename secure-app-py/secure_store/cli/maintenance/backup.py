@@ -10,7 +10,6 @@ import click
 
 from secure_store.cli.common import (
     NodeOptions,
-    echo,
     expand_path,
     node_options,
     retry_on_key_rotation,
@@ -22,6 +21,7 @@ from secure_store.config import ConfigError, valid_name
 from secure_store.storage.backup import BackupError, Manifest, create, restore, verify
 from secure_store.storage.data_dir import stored_identity
 from secure_store.storage.keyring import Keyring, read_master_key
+from secure_store.vendor.nodekit.cli.terminal import echo
 from secure_store.vendor.nodekit.lifecycle.set_aside import SET_ASIDE_PREFIX
 
 
@@ -143,7 +143,7 @@ def _create_backup(node: NodeOptions, out: str, *, allow_stale: bool) -> int:
                 node=identity.node_id if identity else "",
                 made_at=datetime.now(UTC).isoformat(timespec="seconds"),
                 on_salvage=salvages.append if is_set_aside else None,
-                on_stale=_report_staleness if allow_stale or is_set_aside else None,
+                on_stale=_warn if allow_stale or is_set_aside else None,
             )
         except BackupError as e:
             return e
@@ -159,21 +159,17 @@ def _create_backup(node: NodeOptions, out: str, *, allow_stale: bool) -> int:
         f"epoch {manifest.epoch}, record {manifest.seq}, audit entry {manifest.audit_seq}"
     )
     for losses in salvages:
-        _report_salvage(losses)
+        _warn(
+            "the database is damaged. The backup has only its readable keys and policies, "
+            "which may be outdated, and no tokens or secret IDs"
+        )
+        for loss in losses:
+            _warn(loss)
     return 3 if salvages else 0
 
 
-def _report_staleness(reason: str) -> None:
-    warn(f"warning: {reason}")
-
-
-def _report_salvage(losses: list[str]) -> None:
-    warn(
-        "warning: the database is damaged. The backup has only its readable keys and policies, "
-        "which may be outdated, and no tokens or secret IDs"
-    )
-    for loss in losses:
-        warn(f"warning: {loss}")
+def _warn(text: str) -> None:
+    warn(f"warning: {text}")
 
 
 def open_backup(node: NodeOptions, path: str) -> tuple[Manifest, Keyring]:

@@ -21,7 +21,6 @@ from secure_store import blocking
 from secure_store.cli.common import (
     TOKEN_VARIABLE,
     NodeOptions,
-    echo,
     expand_path,
     node_options,
     retry_on_key_rotation,
@@ -56,6 +55,7 @@ from secure_store.storage.keyring import Keyring, append_suffix, old_suffixes, r
 from secure_store.storage.static_access import describe_unusable_file, read_tokens_file
 from secure_store.transport.link import PEER_NAME
 from secure_store.transport.tls import certificate_hosts, certificate_problems, covers, key_problems
+from secure_store.vendor.nodekit.cli.terminal import echo
 from secure_store.vendor.nodekit.lifecycle.doctor import doctor_options
 from secure_store.vendor.nodekit.lifecycle.set_aside import SET_ASIDE_PREFIX
 from secure_store.vendor.nodekit.peers.access_comparison import describe_difference

@@ -9,7 +9,7 @@ from typing import Any
 
 import click
 
-from secure_store.cli.common import NodeOptions, echo, expand_path, node_options
+from secure_store.cli.common import NodeOptions, expand_path, node_options
 from secure_store.cli.failures import CommandError
 from secure_store.cli.parsing import Command, Group
 from secure_store.cli.remote import (
@@ -30,6 +30,7 @@ from secure_store.storage.integrity.stray_wal import has_stray_wal
 from secure_store.storage.keyring import make_master_key, open_keyring, replace_master
 from secure_store.storage.writer.reencryption import ReencryptionJob
 from secure_store.transport.tls import make_certificate
+from secure_store.vendor.nodekit.cli.terminal import echo
 
 POLL_INTERVAL_S = 0.2
 
@@ -45,14 +46,18 @@ POLL_INTERVAL_S = 0.2
 @click.option("--cert", default=DEFAULT_CERT, show_default=True, help="Certificate file to create.")
 @click.option("--key", default=DEFAULT_KEY, show_default=True, help="Private key file to create.")
 @click.option("--host", "hosts", multiple=True, help="A host name or IP address. Can be repeated.")
-@click.option("--days", default=825, show_default=True, help="Validity period in days.")
+@click.option(
+    "--days",
+    type=click.IntRange(1, 3650),
+    default=825,
+    show_default=True,
+    help="Validity period in days.",
+)
 def cert_command(cert: str, key: str, hosts: tuple[str, ...], days: int) -> None:
     """Generate a self-signed P-256 certificate and its key.
 
     The key file gets mode 0600. Existing files are never overwritten.
     """
-    if not 1 <= days <= 3650:
-        raise ConfigError(f"--days: expected 1 to 3650, got {days}")
     cert_path, key_path = expand_path(cert), expand_path(key)
     for path in (cert_path, key_path):
         if path.exists():

@@ -10,7 +10,7 @@ import click
 import msgspec
 
 from secure_store.api.keys import large_values
-from secure_store.cli.common import NodeOptions, echo, expand_path, node_options, warn
+from secure_store.cli.common import NodeOptions, expand_path, node_options, warn
 from secure_store.cli.failures import CommandError
 from secure_store.cli.parsing import Command
 from secure_store.config import ConfigError
@@ -32,6 +32,7 @@ from secure_store.core.keyspace.large_values import chunks_prefix, parse_manifes
 from secure_store.core.replication.records import Record
 from secure_store.storage.database.database import Database
 from secure_store.storage.view import StoreView
+from secure_store.vendor.nodekit.cli.terminal import echo
 
 PAGE_RECORDS = 256
 PAGE_BYTES = 8 << 20
