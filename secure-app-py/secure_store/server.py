@@ -23,6 +23,7 @@ from secure_store.api.app import SecureApi
 from secure_store.api.pipeline import access
 from secure_store.api.reference.openapi import define_route
 from secure_store.api.routes import demo_tokens_route
+from secure_store.clock import monotonic_ms, wall_ms
 from secure_store.config import Config, ConfigError, parse
 from secure_store.core.keyspace.changes import Genesis, encode_changes
 from secure_store.core.keyspace.kv import CorruptDataError
@@ -31,7 +32,6 @@ from secure_store.core.replication.effects import Standing
 from secure_store.metrics import Metrics
 from secure_store.node import status
 from secure_store.node.audit_checkpoints import derive_log_id
-from secure_store.node.engine import monotonic_ms, wall_ms
 from secure_store.node.lifecycle import lost_files
 from secure_store.node.lifecycle.directory import Directory
 from secure_store.node.lifecycle.startup import Startup, check_files, log_listening
@@ -121,8 +121,7 @@ async def serve(config: Config, listening_socket: socket.socket, locks: ExitStac
 
     # 2. Lock the data directory, and load or generate the keys.
     locks.callback(open_data_dir(config.data_dir, Identity("secure_store", config.node_id)).close)
-    if ensure_certificate(config):
-        log.warning("generated the certificate %s and its key %s", config.cert, config.key)
+    ensure_certificate(config)
     keyring = load_keyring(config)
     stop = process.create_stop_event()
     directory, outcome = Directory(config), Outcome()

@@ -29,7 +29,7 @@ from secure_store.core.access.policy import (
 )
 from secure_store.core.keyspace.changes import PutPolicy
 from secure_store.core.keyspace.plan import AddOp, DeletePolicyOp, OperationFailedError
-from secure_store.node.results import RotationRejectedError
+from secure_store.node.results import RETRY_HEADERS, RotationRejectedError
 from secure_store.vendor.nodekit.http.errors import ApiError
 from secure_store.vendor.nodekit.http.json_body import convert_query
 
@@ -46,10 +46,7 @@ def check_policy(context: RequestContext) -> Response:
     role = _role_from_path(context)
     query = convert_query(context.query(), CheckQuery)
     validate_key(query.key)
-    access.require(context, "admin", "policies")
-    rules = context.node.view.policies.roles.get(role)
-    if rules is None:
-        raise ApiError(404, "Role not found")
+    rules = _read_rules(context, role)
     rule = find_effective_rule(effective_rules(rules), query.verb, query.key)
     allowed = rule is not None and rule.effect is Effect.ALLOW
     return json_response(
@@ -57,13 +54,18 @@ def check_policy(context: RequestContext) -> Response:
     )
 
 
+def _read_rules(context: RequestContext, role: str) -> tuple[Rule, ...]:
+    """Return the rules of a role, or raise a 403 or 404."""
+    access.require(context, "admin", "policies")
+    if (rules := context.node.view.policies.roles.get(role)) is None:
+        raise ApiError(404, "Role not found")
+    return rules
+
+
 def get_policy(context: RequestContext) -> Response:
     """Return the rules of one role."""
     role = _role_from_path(context)
-    access.require(context, "admin", "policies")
-    rules = context.node.view.policies.roles.get(role)
-    if rules is None:
-        raise ApiError(404, "Role not found")
+    rules = _read_rules(context, role)
     return json_response({"role": role, "rules": rules})
 
 
@@ -143,7 +145,7 @@ async def read_audit(context: RequestContext) -> Response:
         peer_response = await node.peer_proxy.get(context.target, context.headers["Authorization"])
         if peer_response is None:
             # Released `error` value: the peer is unreachable.
-            raise ApiError(503, "The other node does not answer", headers={"Retry-After": "1"})
+            raise ApiError(503, "The other node does not answer", headers=RETRY_HEADERS)
         status, body = peer_response
         return Response(body, status)
     if not query.search:
@@ -170,7 +172,15 @@ async def promote(context: RequestContext) -> Response:
     body = read_json(context, PromoteBody, allow_empty=True, check_nested_keys=True)
     access.require(context, "admin", "admin")
     context.key = "force" if body.force else ""
-    promotion = await context.node.promote(force=body.force)
+    promotion = await context.node.engine.promote(force=body.force)
+    if not promotion.ok:  # It could lose data or create two primaries.
+        raise ApiError(
+            409,
+            promotion.reason,
+            epoch=promotion.epoch,
+            seq=promotion.last_seq,
+            last_contact_ms_ago=promotion.last_contact_ms,
+        )
     return json_response(
         {
             "status": "ok",

@@ -100,8 +100,9 @@ class SecureApi(Api):
             request.remote,
             request.request_id,
             route.dialect,
+            request.path_params,
+            request.body,
         )
-        context.path_params, context.body = request.path_params, request.body
         result: Response | ApiError | Awaitable[Response | ApiError]
         try:
             self._check_access(route, context)

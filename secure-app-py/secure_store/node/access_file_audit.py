@@ -20,8 +20,7 @@ MAX_CHANGES_PER_ENTRY = 50
 class AccessFileAudit:
     """The writer of the audit actions `tokens_file` and `policies_file`."""
 
-    def __init__(self, node_id: str, files: AccessFiles, audit: AuditLog, keyring: Keyring) -> None:
-        self._node_id = node_id
+    def __init__(self, files: AccessFiles, audit: AuditLog, keyring: Keyring) -> None:
         self._files = files
         self._audit = audit
         self._fingerprint_key = keyring.derive(b"access file fingerprints")
@@ -55,13 +54,5 @@ class AccessFileAudit:
             if previous.get(name) != description
         ]
         for batch in batched(changes, MAX_CHANGES_PER_ENTRY, strict=False):
-            self._audit.append(
-                action,
-                addr="",
-                outcome="system",
-                request_id="",
-                status=0,
-                who=f"node:{self._node_id}",
-                detail="; ".join(batch),
-            )
+            self._audit.append_event(action, "; ".join(batch))
         self._recorded[action] = current

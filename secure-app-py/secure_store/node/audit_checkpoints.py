@@ -9,8 +9,6 @@ import hashlib
 import logging
 from pathlib import Path
 
-from cryptography.hazmat.primitives.serialization import Encoding, PublicFormat
-
 from secure_store.config import Config, ConfigError, valid_name
 from secure_store.core.audit import Checkpoint
 from secure_store.storage.audit.anchors import AnchorError, AnchorFile
@@ -33,7 +31,7 @@ class CheckpointExchange:
         self._pending: AuditCheckpoint | None = None
         self._store_task: asyncio.Task[None] | None = None
         self._last_error = ""
-        self._public_key = keyring.signer.public_key().public_bytes(Encoding.Raw, PublicFormat.Raw)
+        self._public_key = keyring.signer.public_key().public_bytes_raw()
 
     def next_checkpoint(self, link: int) -> AuditCheckpoint | None:
         """Return a signed checkpoint, or None if the latest one was already sent on `link`."""
@@ -115,5 +113,5 @@ class CheckpointExchange:
 
 def derive_log_id(keyring: Keyring) -> str:
     """Derive the identifier of the node's audit log from its public signing key."""
-    public_key = keyring.signer.public_key().public_bytes(Encoding.Raw, PublicFormat.Raw)
+    public_key = keyring.signer.public_key().public_bytes_raw()
     return hashlib.sha256(public_key).hexdigest()[:32]

@@ -19,6 +19,7 @@ from functools import partial
 from pathlib import Path
 from typing import TYPE_CHECKING
 
+from secure_store.clock import monotonic_ms
 from secure_store.core.keyspace import plan
 from secure_store.core.keyspace.changes import Change, decode_changes, encode_changes
 from secure_store.core.keyspace.kv import CorruptDataError
@@ -91,16 +92,6 @@ HALTED = "This node has halted"
 # These messages carry no audit checkpoint, because they are sent for every write. All others do,
 # because the link may close before the next tick, as it does after a handover.
 _WRITE_MESSAGES = (Records, PrimaryDurable, Ack)
-
-
-def monotonic_ms() -> int:
-    """Return the monotonic time in milliseconds, as the state machine uses it."""
-    return time.monotonic_ns() // 1_000_000
-
-
-def wall_ms() -> int:
-    """Return the UTC time in milliseconds, as this machine's wall clock shows it."""
-    return time.time_ns() // 1_000_000
 
 
 class Engine:

@@ -20,6 +20,7 @@ import logging
 from collections.abc import Callable, Sequence
 from itertools import batched
 
+from secure_store.clock import monotonic_ms, wall_ms
 from secure_store.core.keyspace.changes import AuditInfo
 from secure_store.core.keyspace.kv import CorruptDataError
 from secure_store.core.keyspace.plan import (
@@ -32,7 +33,7 @@ from secure_store.core.keyspace.plan import (
 )
 from secure_store.core.replication.admission import can_admit
 from secure_store.metrics import Metrics
-from secure_store.node.engine import Engine, monotonic_ms, wall_ms
+from secure_store.node.engine import Engine
 from secure_store.storage import unused_chunks
 from secure_store.storage.view import StoreView
 from secure_store.vendor.nodekit.system.tasks import ReportError, start_restarting
@@ -107,10 +108,9 @@ class ExpirySweeper:
     async def _expire(self, values: Sequence[tuple[str, int]]) -> bool:
         """Destroy the (key, version) pairs in one audited write. Return whether that succeeded."""
         keys = " ".join(self._audit_key(key) for key in dict.fromkeys(key for key, _ in values))
-        who = f"node:{self._node_id}"
-        info = AuditInfo(self._node_id, "expire", "", keys, "", wall_ms(), who)
+        info = AuditInfo.for_node(self._node_id, "expire", wall_ms(), keys)
         ops = tuple(ExpireOp(key, version) for key, version in values)
-        succeeded = await self._write(Write(ops, lambda _: b"", audit_info=info))
+        succeeded = await self._write(Write(ops, audit_info=info))
         if succeeded:
             self._metrics.values_expired += len(values)
         return succeeded
@@ -121,7 +121,7 @@ class ExpirySweeper:
             expired = self._view.head_tokens.removable(self._now_ms(), MAX_TOKENS_PER_PASS)
             if expired and self._may_write():
                 ops = tuple(RevokeOp(accessor) for accessor in expired)
-                if await self._write(Write(ops, lambda _: b"")):
+                if await self._write(Write(ops)):
                     self._report_event("tokens_swept", f"{len(expired)} expired tokens")
             is_busy = len(expired) >= MAX_TOKENS_PER_PASS
             await asyncio.sleep(BUSY_SWEEP_INTERVAL_S if is_busy else TOKEN_SWEEP_INTERVAL_S)
@@ -138,7 +138,7 @@ class ExpirySweeper:
 
     async def _remove_if_unused(self, upload_id: str) -> None:
         for op in unused_chunks.plan_removal(self._view, upload_id, self._now_ms()):
-            if not (self._may_write() and await self._write(Write((op,), lambda _: b""))):
+            if not (self._may_write() and await self._write(Write((op,)))):
                 break
             await asyncio.sleep(CHUNK_PAUSE_S)
         await asyncio.sleep(0)

@@ -5,13 +5,14 @@ from dataclasses import dataclass
 from functools import partial
 
 from secure_store import __version__
+from secure_store.clock import monotonic_ms
 from secure_store.config import Config
 from secure_store.core.replication.messages import DISK_FULL, DISK_SLOW
 from secure_store.metrics import Metrics
 from secure_store.node import quota_monitor, status
 from secure_store.node.audit_checkpoints import CheckpointExchange
 from secure_store.node.disk_monitor import DiskMonitor
-from secure_store.node.engine import Engine, monotonic_ms
+from secure_store.node.engine import Engine
 from secure_store.node.failover_monitor import CANNOT_FAIL_OVER, FailoverMonitor
 from secure_store.node.key_rotation import KeyRotation
 from secure_store.node.lifecycle.directory import OpenDirectory

@@ -10,13 +10,13 @@ from collections.abc import Callable
 from functools import partial
 from typing import NamedTuple
 
+from secure_store.clock import monotonic_ms, wall_ms
 from secure_store.core.access.limiter import AuthFailureLimiter
 from secure_store.core.access.token_changes import PutToken, RevokeToken
 from secure_store.core.keyspace.changes import Change, PutPolicy
 from secure_store.core.keyspace.cluster_clock import ConservativeClock
 from secure_store.core.replication.effects import (
     Effects,
-    PromotionResult,
     VerdictReceived,
 )
 from secure_store.core.replication.messages import Conflict
@@ -33,7 +33,7 @@ from secure_store.node.authenticator import Authenticator
 from secure_store.node.authorizer import Authorizer
 from secure_store.node.dashboard_feed import DashboardFeed
 from secure_store.node.disk_monitor import DiskMonitor
-from secure_store.node.engine import Engine, monotonic_ms, wall_ms
+from secure_store.node.engine import Engine
 from secure_store.node.events import EventHub
 from secure_store.node.expiry import ExpirySweeper
 from secure_store.node.health import Health
@@ -45,10 +45,7 @@ from secure_store.node.logins.role_monitor import RoleMonitor
 from secure_store.node.logins.upgrade import upgrade_credentials
 from secure_store.node.master_key_monitor import MasterKeyMonitor
 from secure_store.node.outcome import Outcome
-from secure_store.node.results import (
-    Availability,
-    PromotionRejectedError,
-)
+from secure_store.node.results import Availability
 from secure_store.node.routing import Routing
 from secure_store.node.shared_reads import SharedReads
 from secure_store.node.watch import WatchHub
@@ -160,7 +157,7 @@ class StoreNode:
         )
         self.audit_access = AuditAccess(config, audit, keyring)
         self.checkpoints = CheckpointExchange(config, audit, keyring)
-        self._file_audit = AccessFileAudit(config.node_id, access_files, audit, keyring)
+        self._file_audit = AccessFileAudit(access_files, audit, keyring)
         self.outbox = AuditOutbox(config.node_id, audit)
 
         witness_link = None
@@ -303,13 +300,6 @@ class StoreNode:
             self._file_audit.record_changes()
             self._applied_files = contents
 
-    async def promote(self, *, force: bool) -> PromotionResult:
-        """Promote this node, or raise `PromotionRejectedError`."""
-        promotion = await self.engine.promote(force=force)
-        if not promotion.ok:
-            raise PromotionRejectedError(promotion)
-        return promotion
-
     # Events
 
     def _on_verdict(self, verdict: Verdict) -> None:
@@ -340,19 +330,7 @@ class StoreNode:
             text += f" (the other node is {peer} at {self.routing.peer_url()})"
         log.log(level, "%s: %s", event, text, extra={"event": event, "peer": peer})
         self.events.publish("pair", what=event, details=details)
-        self._audit_event(event, details)
-
-    def _audit_event(self, event: str, details: str = "") -> None:
-        """Append an audit entry about the node itself."""
-        self.audit.append(
-            f"pair.{event}",
-            addr="",
-            outcome="system",
-            request_id="",
-            status=0,
-            who=f"node:{self.node_id}",
-            detail=details[:256],
-        )
+        self.audit.append_event(f"pair.{event}", details[:256])
 
     # Callbacks from the engine
 
@@ -402,7 +380,7 @@ class StoreNode:
 
     async def hand_over(self) -> None:
         """Stop accepting writes, and hand over to the replica if it is in step."""
-        self._audit_event("stopping")
+        self.audit.append_event("pair.stopping")
         try:
             async with asyncio.timeout(1.5):
                 await self.engine.hand_over()

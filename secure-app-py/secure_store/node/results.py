@@ -4,7 +4,6 @@ from enum import Enum
 
 import msgspec
 
-from secure_store.core.replication.effects import PromotionResult
 from secure_store.core.replication.lease import NO_LEASE
 
 RETRY_HEADERS = {"Retry-After": "1"}
@@ -56,14 +55,6 @@ class Availability(Enum):
     UNVERIFIED = (
         "the data directory is a copy, and the replica has not confirmed that it is current"
     )
-
-
-class PromotionRejectedError(Exception):
-    """A promotion was rejected because it could lose data or create two primaries."""
-
-    def __init__(self, promotion: PromotionResult) -> None:
-        super().__init__(promotion.reason)
-        self.promotion = promotion
 
 
 class RotationRejectedError(Exception):

@@ -1,10 +1,10 @@
 """The choice of the node that serves a request, and the URLs of the other node."""
 
+from secure_store.clock import monotonic_ms
 from secure_store.config import Config
 from secure_store.core.replication.messages import Role
 from secure_store.core.replication.pair import PairState
 from secure_store.node import status
-from secure_store.node.engine import monotonic_ms
 from secure_store.node.results import (
     Availability,
 )

@@ -3,8 +3,7 @@
 deploy/runbook.md gives the remedy for each message that does not state its own.
 """
 
-import time
-
+from secure_store.clock import monotonic_ms
 from secure_store.config import Config
 from secure_store.core.replication.admission import NO_REPLICA, rejection_reason
 from secure_store.core.replication.lease import holds_lease
@@ -94,7 +93,7 @@ def explain_missing_replica(state: PairState, config: Config) -> str:
 
 def not_ready_reason(state: PairState, config: Config, audit_failure: str | None) -> str | None:
     """Return the reason why the node cannot serve requests, or None if it is ready."""
-    now_ms = time.monotonic_ns() // 1_000_000
+    now_ms = monotonic_ms()
     if audit_failure is not None:
         return f"audit log: {audit_failure}"
     match state.desired.role:
@@ -186,7 +185,7 @@ def replication(state: PairState, config: Config, disconnect_reason: str) -> dic
         "shown_seq": state.visible_seq,
         "link": session.phase.value if session is not None else "down",
         "last_contact_ms_ago": (
-            None if last_contact_ms is None else time.monotonic_ns() // 1_000_000 - last_contact_ms
+            None if last_contact_ms is None else monotonic_ms() - last_contact_ms
         ),
         "peer": {"id": desired.peer_id, "url": desired.peer_url or config.replica or ""},
         "refused": state.standing.suspension or state.conflict_reason or None,

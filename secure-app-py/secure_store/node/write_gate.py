@@ -81,7 +81,7 @@ class WriteGate:
         if self._view.token_key is not None:
             return
         # An empty write triggers the bootstrap.
-        await self._engine.write(plan.Write((), lambda _: b""))
+        await self._engine.write(plan.Write(()))
         if self._view.token_key is None:
             # Released `error` value: the cluster has not been bootstrapped.
             raise plan.WriteRejectedError("The store is not founded yet", not_primary=False)

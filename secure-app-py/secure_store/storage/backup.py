@@ -272,9 +272,11 @@ def _describe_copy(
         last, durable = database.last(), database.load_state()
         key_count = _count_restored_keys(database)
     audit_tail = read_tail(data_dir / "audit" / "audit.log", keyring.audit_mac_key)
+    with database_copy.open("rb") as f:
+        database_hash = hashlib.file_digest(f, "sha256").hexdigest()
     parts = (
         Part(PARTS[0], len(keyring_file), hashlib.sha256(keyring_file).hexdigest()),
-        Part(PARTS[1], database_copy.stat().st_size, _sha256(database_copy)),
+        Part(PARTS[1], database_copy.stat().st_size, database_hash),
     )
     return Manifest(
         made_at,
@@ -311,11 +313,6 @@ def _count_restored_keys(database: Database) -> int:
         return int(database.db.execute(count_sql, (FIRST_VALID_KEY,)).fetchone()[0])
     finally:
         database.rollback()
-
-
-def _sha256(path: Path) -> str:
-    with path.open("rb") as f:
-        return hashlib.file_digest(f, "sha256").hexdigest()
 
 
 # Verifying and restoring a backup

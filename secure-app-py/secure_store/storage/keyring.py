@@ -367,12 +367,9 @@ def _open_with_any_master(keyring_path: Path, master_path: Path) -> tuple[Keyrin
         if not (master_path.exists() and keyring_path.exists()):
             raise
         for suffix in _fallback_suffixes(master_path):
-            candidate = append_suffix(master_path, suffix)
-            if candidate.exists():
-                try:
-                    return Keyring.open_or_create(keyring_path, read_master_key(candidate)), suffix
-                except ConfigError:
-                    continue
+            with suppress(ConfigError):  # The file is missing, or has another key.
+                key = read_master_key(append_suffix(master_path, suffix))
+                return Keyring.open_or_create(keyring_path, key), suffix
         raise
 
 

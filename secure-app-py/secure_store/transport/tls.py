@@ -330,16 +330,13 @@ def _has_issued(authority: x509.Certificate, certificate: x509.Certificate) -> b
         return False
 
 
-def ensure_certificate(config: Config | WitnessConfig) -> bool:
+def ensure_certificate(config: Config | WitnessConfig) -> None:
     """Generate the certificate and key if that is allowed and both are missing.
 
     A file lock makes two nodes that start in the same directory share one pair of files.
-
-    Returns:
-        Whether the files were generated.
     """
     if config.cert.exists() and config.key.exists():
-        return False
+        return
     if not config.make_cert:
         missing_path = config.key if config.cert.exists() else config.cert
         command = cert_command(config.cert, config.key, config.addr)
@@ -348,12 +345,12 @@ def ensure_certificate(config: Config | WitnessConfig) -> bool:
         )
     with FileLock(config.cert.with_name(f".{config.cert.name}.lock")):
         if config.cert.exists() and config.key.exists():
-            return False
+            return
         if config.cert.exists() or config.key.exists():
             both = f"{config.cert} and {config.key}"
             raise ConfigError(f"--cert/--key: only one of {both} exists")
         make_certificate(config.cert, config.key, (config.addr.host,))
-        return True
+    log.warning("generated the certificate %s and its key %s", config.cert, config.key)
 
 
 def make_certificate(cert: Path, key: Path, hosts: tuple[str, ...], days: int = VALID_DAYS) -> None:

@@ -258,7 +258,7 @@ def lookup_secret_id(request: RequestContext) -> Response:
     """Describe a secret ID."""
     stored = _requested_secret_id(request)
     if stored is None:
-        return no_content(())
+        return no_content()
     secret_id, to_unix_ms = stored.secret_id, request.node.clock.to_unix_ms
     data = {
         "cidr_list": [],

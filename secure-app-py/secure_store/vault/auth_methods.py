@@ -15,7 +15,6 @@ from secure_store.core.internal_keys import APPROLES_PREFIX
 from secure_store.node.logins import jwt_entries
 from secure_store.node.logins.token_settings import DEFAULT_TTL_MS
 from secure_store.vault.dialect import (
-    NO_CONTENT,
     envelope,
     no_content,
     parse_duration,
@@ -98,7 +97,7 @@ async def enable_method(request: RequestContext) -> Response:
                 await jwt_registry.enable(request, path, method, description, settings)
             )
         case "approle" if path == "approle":
-            return NO_CONTENT
+            return no_content()
         case "approle":
             raise ApiError(400, "AppRole is available only at its default path, auth/approle")
         case _:
@@ -114,7 +113,7 @@ async def disable_method(request: RequestContext) -> Response:
         raise ApiError(400, "token credential backend cannot be disabled")
     if path == "approle" and any(request.node.view.scan(APPROLES_PREFIX, "")):
         raise ApiError(400, "approle/ cannot be disabled: delete its AppRoles first")
-    return NO_CONTENT if is_tune else no_content(await jwt_registry.disable(request, path))
+    return no_content() if is_tune else no_content(await jwt_registry.disable(request, path))
 
 
 def _split_path(request: RequestContext) -> tuple[str, bool]:

@@ -28,7 +28,6 @@ JSON = "application/json"  # hvac parses error bodies only if the content type i
 DENIED = "permission denied"
 # `vault agent` logs in again only after a 403 that contains "invalid token".
 INVALID_TOKEN = f"2 errors occurred:\n\t* {DENIED}\n\t* invalid token\n\n"
-NO_CONTENT = Response(b"", 204)
 _DURATION_PART = re.compile(r"(\d+(?:\.\d+)?)(ms|s|m|h|d)?")
 _UNIT_MS = {"ms": 1, "": 1000, "s": 1000, "m": 60_000, "h": 3_600_000, "d": 86_400_000}
 
@@ -109,14 +108,9 @@ def auth_envelope(
     )
 
 
-def no_content(headers: Headers) -> Response:
+def no_content(headers: Headers = ()) -> Response:
     """Build a 204 response."""
     return Response(b"", 204, headers)
-
-
-def error_list(status: int, message: str) -> Response:
-    """Build an error response that needs no translation."""
-    return Response(encode_json({"errors": [message]}), status, content_type=JSON)
 
 
 def error_response(request: RequestContext, error: ApiError) -> Response:

@@ -24,7 +24,7 @@ from secure_store.core.access.policy import Verb, contains_path, has_irregular_s
 from secure_store.core.internal_keys import MOUNTS_KEY
 from secure_store.core.keyspace.plan import SetOp
 from secure_store.vault.auth_methods import visible_methods
-from secure_store.vault.dialect import NO_CONTENT, envelope, plugin_fields
+from secure_store.vault.dialect import envelope, no_content, plugin_fields
 from secure_store.vault.fields import Description
 from secure_store.vendor.nodekit.http.errors import ApiError
 
@@ -228,6 +228,6 @@ async def _update_enabled(
     async def attempt() -> Response:
         version, enabled = await _read_enabled(request)
         await submit_write(request, (SetOp(MOUNTS_KEY, encode_json(update(enabled)), version),))
-        return NO_CONTENT
+        return no_content()
 
     return await retry_conditional_write(attempt, "the mount table changes too often: try again")

@@ -43,7 +43,6 @@ from secure_store.core.keyspace.plan import (
     UndeleteOp,
 )
 from secure_store.vault.dialect import (
-    NO_CONTENT,
     envelope,
     format_duration,
     format_timestamp,
@@ -476,7 +475,7 @@ async def write_metadata(request: RequestContext) -> Response:
     if body.custom_metadata is not None:
         fields["notes"] = parse_custom_metadata(body.custom_metadata)
     if not fields:
-        return NO_CONTENT
+        return no_content()
     return await _update_settings(request, key, lambda old: msgspec.structs.replace(old, **fields))
 
 
@@ -565,4 +564,4 @@ async def write_config(request: RequestContext) -> Response:
             f"this store keeps {DEFAULT_MAX_VERSIONS} versions of every key and has no settings "
             "for a whole mount: write the metadata of each key instead",
         )
-    return NO_CONTENT
+    return no_content()

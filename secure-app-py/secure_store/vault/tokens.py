@@ -17,11 +17,11 @@ from secure_store.core.access.token_quotas import JWT_PREFIX, LOGIN_PREFIXES
 from secure_store.core.access.tokens import Principal, is_usable
 from secure_store.node.logins.token_settings import DEFAULT_TTL_MS, TokenSpec
 from secure_store.vault.dialect import (
+    JSON,
     Duration,
     NameList,
     auth_envelope,
     envelope,
-    error_list,
     find_token,
     format_duration,
     format_timestamp,
@@ -206,7 +206,7 @@ def lookup(request: RequestContext) -> Response:
         return lookup_self(request)
     token = _find_by_secret(request, secret)
     if token is None or _has_ended(request, token):
-        return error_list(403, "bad token")
+        return Response(b'{"errors":["bad token"]}', 403, content_type=JSON)
     return _describe(request, token, secret)
 
 

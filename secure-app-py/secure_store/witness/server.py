@@ -19,6 +19,7 @@ from functools import partial
 import msgspec
 
 from secure_store import __version__
+from secure_store.clock import monotonic_ms
 from secure_store.config import WitnessConfig, parse_witness
 from secure_store.core.replication import witness
 from secure_store.core.replication.safety import check_witness_record
@@ -29,7 +30,6 @@ from secure_store.core.replication.witness import (
     WitnessRecord,
     WitnessRequest,
 )
-from secure_store.node.engine import monotonic_ms
 from secure_store.node.signals import install_sighup_handler
 from secure_store.storage.data_dir import Identity, open_data_dir
 from secure_store.transport.listener import serve_links_only
@@ -260,8 +260,7 @@ async def serve(
 
     `locks` receives the lock of the data directory.
     """
-    if ensure_certificate(config):
-        log.warning("generated the certificate %s and its key %s", config.cert, config.key)
+    ensure_certificate(config)
     tls, lifecycle = Tls(config), create_lifecycle(config)
     if not has_record(config.data_dir):  # Enforce --require_prepared_dir before creating a file.
         create_lifecycle(config).load(Inspection(Condition.EMPTY))

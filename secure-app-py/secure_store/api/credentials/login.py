@@ -2,7 +2,6 @@
 
 import asyncio
 import hashlib
-import time
 
 import msgspec
 
@@ -11,6 +10,7 @@ from secure_store.api.credentials.login_methods import ENDED, retry_on_conflict
 from secure_store.api.credentials.token_lifecycle import IssuedToken
 from secure_store.api.pipeline import access
 from secure_store.api.pipeline.request import ANONYMOUS, RequestContext
+from secure_store.clock import monotonic_ms
 from secure_store.core.access.tokens import Principal
 from secure_store.core.keyspace.plan import CheckOp, ConsumeOp, Op
 from secure_store.vendor.nodekit.http.errors import ApiError
@@ -32,7 +32,7 @@ async def log_in(context: RequestContext, role_id: str, secret: str) -> IssuedTo
     node = context.node
     # The hash keeps the size of the limiter's keys independent of the input.
     client = f"{context.remote} {hashlib.sha256(role_id.encode()).hexdigest()}"
-    if node.limiter.wait_ms(client, _monotonic_ms()):
+    if node.limiter.wait_ms(client, monotonic_ms()):
         await asyncio.sleep(THROTTLE_DELAY_S)
     access.require_primary(node)
 
@@ -76,12 +76,8 @@ def _count_failure(context: RequestContext, client: str, reason: str) -> ApiErro
     """Count a failed login, and return its error. Only the audit log receives the reason."""
     limiter = context.node.limiter
     context.detail = reason
-    limiter.record_failure(client, _monotonic_ms())
+    limiter.record_failure(client, monotonic_ms())
     # The address's own counter limits a client that tries many role IDs.
-    if wait_ms := limiter.record_failure(context.remote, _monotonic_ms()):
+    if wait_ms := limiter.record_failure(context.remote, monotonic_ms()):
         return access.throttled_error(TOO_MANY_LOGINS, wait_ms)
     return ApiError(401, access.INVALID_LOGIN, headers={"WWW-Authenticate": access.REALM})
-
-
-def _monotonic_ms() -> int:
-    return time.monotonic_ns() // 1_000_000

@@ -59,7 +59,7 @@ async def upload(node: StoreNode, key: str, compressed: bytes) -> tuple[Op, ...]
 
 async def _write(node: StoreNode, *ops: Op) -> None:
     try:
-        await node.writes.write(Write(ops, lambda _: b""))
+        await node.writes.write(Write(ops))
     except OperationFailedError, OutcomeUnknownError:
         # The value itself is unchanged, whatever becomes of this write.
         raise ApiError(503, "The upload was interrupted", definite=True) from None

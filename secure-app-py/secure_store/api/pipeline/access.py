@@ -7,16 +7,17 @@ the token and error conventions of a route that emulates another product, such a
 import asyncio
 import math
 import re
-import time
 from collections.abc import Iterable, Mapping
 from urllib.parse import parse_qsl
 
 from secure_store.api.pipeline.request import ANONYMOUS, RequestContext
+from secure_store.clock import monotonic_ms, wall_ms
 from secure_store.core.access.policy import Effect, Verb
 from secure_store.core.access.tokens import Principal
 from secure_store.core.keyspace.changes import AuditInfo
 from secure_store.core.keyspace.plan import OperationFailedError, UseTokenOp, Write
 from secure_store.node.node import StoreNode
+from secure_store.node.results import RETRY_HEADERS
 from secure_store.vendor.nodekit.http.auth import FORBIDDEN, UNAUTHORIZED
 from secure_store.vendor.nodekit.http.errors import ApiError
 
@@ -82,7 +83,7 @@ def _invalid_request_error(error: str) -> ApiError:
 def _count_invalid_token(context: RequestContext) -> ApiError:
     """Count an invalid token. Return a 401, or a 429 if the client has sent too many."""
     node = context.node
-    wait_ms = node.limiter.record_failure(context.remote, time.monotonic_ns() // 1_000_000)
+    wait_ms = node.limiter.record_failure(context.remote, monotonic_ms())
     if not wait_ms:
         return invalid_token_error()
     return throttled_error(TOO_MANY_INVALID_TOKENS, wait_ms)
@@ -105,7 +106,7 @@ async def consume_token_use(context: RequestContext) -> None:
     principal, context.principal = context.principal, ANONYMOUS
     require_primary(context.node)
     try:
-        await context.node.writes.write(Write((UseTokenOp(principal.accessor),), lambda _: b""))
+        await context.node.writes.write(Write((UseTokenOp(principal.accessor),)))
     except OperationFailedError:
         raise _count_invalid_token(context) from None
     context.principal = principal
@@ -194,8 +195,7 @@ def audit_outcome(status: int) -> str:
 
 def audit_unavailable_error() -> ApiError:
     """Build the 503 for requests that arrive while the audit log cannot be written."""
-    headers = {"Retry-After": "1"}
-    return ApiError(503, "Audit log unavailable", headers=headers, definite=True)
+    return ApiError(503, "Audit log unavailable", headers=RETRY_HEADERS, definite=True)
 
 
 def audit_request(
@@ -265,7 +265,7 @@ def build_audit_info(context: RequestContext) -> AuditInfo:
         context.remote,
         node.audit_access.audit_key(context.key),
         context.request_id,
-        time.time_ns() // 1_000_000,
+        wall_ms(),
         context.principal.name,
         context.principal.token_name,
         ",".join(context.principal.roles),

@@ -13,7 +13,7 @@ from secure_store.core.replication.admission import NO_REPLICA
 from secure_store.core.replication.lease import NO_LEASE
 from secure_store.core.replication.pair import REPLICA_TIMED_OUT
 from secure_store.node.node import StoreNode
-from secure_store.node.results import RETRY_HEADERS, PromotionRejectedError
+from secure_store.node.results import RETRY_HEADERS
 from secure_store.vendor.nodekit.http.errors import ApiError
 from secure_store.vendor.nodekit.sessions import SupersededError
 
@@ -49,15 +49,6 @@ def to_api_error(error: Exception, node: StoreNode) -> ApiError | None:
             if node.disk.can_repair():  # The other node is about to serve the request.
                 return ApiError(503, "Stored data is damaged", headers=RETRY_HEADERS, definite=True)
             return ApiError(500, "Stored data is damaged")
-        case PromotionRejectedError():
-            promotion = error.promotion
-            return ApiError(
-                409,
-                promotion.reason,
-                epoch=promotion.epoch,
-                seq=promotion.last_seq,
-                last_contact_ms_ago=promotion.last_contact_ms,
-            )
         case _:
             return None
 

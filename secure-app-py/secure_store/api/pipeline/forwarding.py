@@ -22,6 +22,7 @@ from aiohttp import web
 
 from secure_store.api.pipeline import access
 from secure_store.api.pipeline.request import RequestContext, Response
+from secure_store.node.results import RETRY_HEADERS
 from secure_store.vendor.nodekit.http.errors import JSON, ApiError
 from secure_store.vendor.nodekit.http.routes import COMMON_HEADERS, Route
 from secure_store.vendor.nodekit.peers.forwarding import (
@@ -132,7 +133,7 @@ def _build_headers(context: RequestContext) -> Mapping[str, str]:
         headers["Content-Type"] = content_type.partition(";")[0]
     mac = context.node.authenticator.forwarding_mac(context.remote)
     if mac is None:
-        raise _retry_error("Primary is not reached")
+        raise ApiError(503, "Primary is not reached", headers=RETRY_HEADERS, definite=True)
     headers["Forwarded"] = f'for="{context.remote}";mac={mac}'
     headers["X-Request-Id"] = context.request_id
     return headers
@@ -140,13 +141,9 @@ def _build_headers(context: RequestContext) -> Mapping[str, str]:
 
 async def _read_response(response: aiohttp.ClientResponse) -> Response:
     if response.status in (307, 421):  # The Vault API uses 307 for "not the primary".
-        raise _retry_error("The primary has changed")
+        raise ApiError(503, "The primary has changed", headers=RETRY_HEADERS, definite=True)
     received = response.headers
     headers = tuple((name, received[name]) for name in _RESPONSE_HEADERS if name in received)
     headers += ((FORWARDED_TO_HEADER, str(response.url.origin())),)
     body = await read_node_response("secure_store", response)
     return Response(body, response.status, headers, received.get("Content-Type", JSON))
-
-
-def _retry_error(error: str) -> ApiError:
-    return ApiError(503, error, headers={"Retry-After": "1"}, definite=True)

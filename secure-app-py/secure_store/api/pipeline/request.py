@@ -31,54 +31,26 @@ def json_response(value: object, headers: Headers = ()) -> Response:
     return Response(encode_json(value), 200, headers)
 
 
-class RequestContext:
+class RequestContext(msgspec.Struct, eq=False):
     """The state of one request: its contents, its authenticated sender and its audit data."""
 
-    __slots__ = (
-        "action",
-        "body",
-        "detail",
-        "dialect",
-        "headers",
-        "is_audited",
-        "key",
-        "node",
-        "path_params",
-        "permissions",
-        "principal",
-        "remote",
-        "request_id",
-        "target",
-        "value_read",
-    )
-
-    def __init__(
-        self,
-        node: StoreNode,
-        action: str,
-        target: str,
-        headers: Mapping[str, str],
-        remote: str,
-        request_id: str,
-        dialect: Dialect | None = None,
-    ) -> None:
-        self.node = node
-        self.action = action  # The audit action.
-        self.target = target  # The raw path and query.
-        self.headers = headers
-        self.remote = remote
-        self.request_id = request_id
-        self.dialect = dialect
-        self.path_params: Mapping[str, str] = {}
-        self.body = b""
-        self.principal = ANONYMOUS
-        # The (verb, key) pairs that the request was granted, to be checked again after a wait.
-        self.permissions: list[tuple[Verb, str]] = []
-        # The (key, version, JSON text) that the request has read, to be checked again after a wait.
-        self.value_read: tuple[str, int, bytes] | None = None
-        self.key = ""  # The subject of the request, for the audit log.
-        self.detail = ""  # Further facts for the audit log, such as the roles of a new token.
-        self.is_audited = False  # The audit entry exists, or is part of the write's record.
+    node: StoreNode
+    action: str  # The audit action.
+    target: str  # The raw path and query.
+    headers: Mapping[str, str]
+    remote: str
+    request_id: str
+    dialect: Dialect | None = None
+    path_params: Mapping[str, str] = {}
+    body: bytes = b""
+    principal: Principal = ANONYMOUS
+    # The (verb, key) pairs that the request was granted, to be checked again after a wait.
+    permissions: list[tuple[Verb, str]] = []
+    # The (key, version, JSON text) that the request has read, to be checked again after a wait.
+    value_read: tuple[str, int, bytes] | None = None
+    key: str = ""  # The subject of the request, for the audit log.
+    detail: str = ""  # Further facts for the audit log, such as the roles of a new token.
+    is_audited: bool = False  # The audit entry exists, or is part of the write's record.
 
     def query(self) -> dict[str, str]:
         """Return the query parameters, or raise a 400."""

@@ -2,7 +2,6 @@
 
 import secrets
 import tempfile
-import time
 from datetime import UTC, datetime
 from pathlib import Path
 
@@ -17,6 +16,7 @@ from secure_store.cli.common import (
 )
 from secure_store.cli.failures import CommandError
 from secure_store.cli.parsing import Command
+from secure_store.clock import wall_ms
 from secure_store.config import ConfigError, valid_name
 from secure_store.storage.backup import BackupError, Manifest, create, restore, verify
 from secure_store.storage.data_dir import stored_identity
@@ -104,7 +104,7 @@ def restore_command(node: NodeOptions, source: str, without_tokens: bool) -> Non
             node=node_id,
             fresh_cluster_id=secrets.token_hex(16),
             keep_tokens=not without_tokens,
-            now_ms=time.time_ns() // 1_000_000,
+            now_ms=wall_ms(),
         )
     except (BackupError, OSError) as e:
         raise CommandError(e) from None

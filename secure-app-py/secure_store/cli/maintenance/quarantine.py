@@ -1,7 +1,6 @@
 """The `quarantine` command, which shows writes that only a replaced primary had."""
 
 import sqlite3
-import time
 from collections.abc import Iterator
 from contextlib import closing
 from typing import Any
@@ -13,6 +12,7 @@ from secure_store.api.keys import large_values
 from secure_store.cli.common import NodeOptions, expand_path, node_options, warn
 from secure_store.cli.failures import CommandError
 from secure_store.cli.parsing import Command
+from secure_store.clock import wall_ms
 from secure_store.config import ConfigError
 from secure_store.core.internal_keys import INTERNAL_PREFIX
 from secure_store.core.keyspace import kv
@@ -147,7 +147,7 @@ def _load_view(database: Database) -> StoreView:
 
 def _describe_value(change: PutValue, copy: StoreView, current: StoreView) -> dict[str, object]:
     """Return the fields for a value. It must be readable in each history that has its version."""
-    key, number, now_ms = change.key, change.version, time.time_ns() // 1_000_000
+    key, number, now_ms = change.key, change.version, wall_ms()
     is_readable = copy.read(key, number, now_ms) == (number, change.value)
     state = current.state(key)
     version = None if state is None else state.find(number)

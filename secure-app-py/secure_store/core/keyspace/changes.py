@@ -165,6 +165,13 @@ class AuditInfo(msgspec.Struct, frozen=True, array_like=True, tag="audited"):
     roles: str = ""  # The caller's roles, separated by commas.
     detail: str = ""
 
+    @classmethod
+    def for_node(
+        cls, node: str, action: str, at_ms: int, key: str = "", detail: str = ""
+    ) -> AuditInfo:
+        """Build the data for a write that the node itself has started."""
+        return cls(node, action, "", key, "", at_ms, f"node:{node}", detail=detail)
+
 
 class Genesis(msgspec.Struct, frozen=True, array_like=True, tag="genesis"):
     """The first record of a cluster. It contains the secret that both nodes share."""

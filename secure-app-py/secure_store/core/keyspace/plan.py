@@ -186,7 +186,7 @@ class Write(msgspec.Struct, frozen=True):
     """A client's write. `render` builds the response body from the version of each operation."""
 
     ops: tuple[Op, ...]
-    render: Callable[[list[int]], bytes]
+    render: Callable[[list[int]], bytes] = lambda _: b""
     idempotency: Idempotency | None = None
     audit_info: AuditInfo | None = None
     conditions: tuple[Condition, ...] = ()

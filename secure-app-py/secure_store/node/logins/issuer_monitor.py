@@ -16,11 +16,11 @@ from dataclasses import dataclass
 
 import msgspec
 
+from secure_store.clock import wall_ms
 from secure_store.config import Config
 from secure_store.core.keyspace import plan
 from secure_store.core.keyspace.changes import AuditInfo
 from secure_store.node.audit_access import AuditAccess
-from secure_store.node.engine import wall_ms
 from secure_store.node.key_reader import KeyReader
 from secure_store.node.logins import issuer, jwt_entries
 from secure_store.node.logins.jwt_entries import IssuerConfig, KeySet, Mount
@@ -181,17 +181,12 @@ class IssuerMonitor:
             return
         mount = msgspec.structs.replace(mount, key_set=key_set)
         op = plan.SetOp(mount.key, msgspec.json.encode(mount), version)
-        audit_info = self._audit_info(path, key_set)
-        await self._writes.write(plan.Write((op,), lambda _: b"", audit_info=audit_info))
+        key = self._audit_access.audit_key(jwt_entries.config_path(path))
+        detail = f"key_ids={[each.key_id for each in key_set.keys]}"[:256]
+        audit_info = AuditInfo.for_node(self._config.node_id, "issuer_keys", wall_ms(), key, detail)
+        await self._writes.write(plan.Write((op,), audit_info=audit_info))
 
     def _require_unchanged(self, mount: Mount, version: int) -> None:
         # The version alone is not enough, because a new mount at this path counts from 1 again.
         if jwt_entries.find_mount(self._reader, mount.path) != (mount, version):
             raise _MountChangedError
-
-    def _audit_info(self, path: str, key_set: KeySet) -> AuditInfo:
-        node_id = self._config.node_id
-        key = self._audit_access.audit_key(jwt_entries.config_path(path))
-        detail = f"key_ids={[each.key_id for each in key_set.keys]}"[:256]
-        who = f"node:{node_id}"
-        return AuditInfo(node_id, "issuer_keys", "", key, "", wall_ms(), who, "", "", detail)

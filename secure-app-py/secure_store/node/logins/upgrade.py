@@ -11,6 +11,7 @@ import asyncio
 import logging
 from itertools import batched
 
+from secure_store.clock import monotonic_ms, wall_ms
 from secure_store.core.access.lineage import Adoption, compute_static_id, static_name
 from secure_store.core.keyspace.changes import AuditInfo
 from secure_store.core.keyspace.plan import (
@@ -23,7 +24,7 @@ from secure_store.core.keyspace.plan import (
 )
 from secure_store.core.replication.admission import can_admit
 from secure_store.node.authenticator import Authenticator
-from secure_store.node.engine import Engine, monotonic_ms, wall_ms
+from secure_store.node.engine import Engine
 from secure_store.node.key_reader import KeyReader
 from secure_store.node.logins import approle_entries, jwt_entries
 from secure_store.node.logins.affected_entries import BATCH_SIZE, find_approle, find_jwt_entries
@@ -67,11 +68,8 @@ async def _run_pass(engine: Engine, reader: KeyReader, authenticator: Authentica
     async def write(*ops: Op) -> None:
         nonlocal has_written
         if ops:
-            node_id = engine.state.node_id
-            info = AuditInfo(
-                node_id, "upgrade_credentials", "", "", "", wall_ms(), f"node:{node_id}"
-            )
-            await engine.write(Write(ops, lambda _: b"", audit_info=info))
+            info = AuditInfo.for_node(engine.state.node_id, "upgrade_credentials", wall_ms())
+            await engine.write(Write(ops, audit_info=info))
             has_written = True
         await asyncio.sleep(0)  # A long scan must not delay the heartbeats.
 

@@ -292,6 +292,18 @@ class AuditLog:
             worker.put(line, end, urgency)
         return self._add_waiter(self._fsync_waiters, seq) if urgent else None
 
+    def append_event(self, action: str, detail: str = "", status: int = 0) -> None:
+        """Append an entry about the node itself."""
+        self.append(
+            action,
+            addr="",
+            outcome="system",
+            request_id="",
+            status=status,
+            who=f"node:{self._node_id}",
+            detail=detail,
+        )
+
     def append_read(
         self,
         action: str,
@@ -475,14 +487,10 @@ class AuditLog:
     def _log_rejections(self) -> None:
         if self._rejected_count:
             count, self._rejected_count = self._rejected_count, 0
-            self.append(
+            self.append_event(
                 "audit.refused",
-                addr="",
-                outcome="system",
-                request_id="",
-                status=503,
-                who=f"node:{self._node_id}",
-                detail=f"{count} requests were refused while no audit file could be written",
+                f"{count} requests were refused while no audit file could be written",
+                503,
             )
 
 

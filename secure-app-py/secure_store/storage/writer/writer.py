@@ -178,7 +178,8 @@ class Writer:
         """
         self.space.is_low = is_space_low
         if self.space.can_release():
-            self._submit_upkeep(self._release_space)
+            # On a full disk, a later tick tries again. Waiting for space would block deletions.
+            self._submit_upkeep(partial(self._transactions.attempt, self.space.release))
         if not self._response_cleanup.is_finished:
             self._submit_upkeep(self._clean_up_responses)
 
@@ -223,7 +224,7 @@ class Writer:
         await self._scheduler.stop()
         self.marker_file.close()
 
-    def _submit_upkeep(self, task: Callable[[], None]) -> None:
+    def _submit_upkeep(self, task: Callable[[], object]) -> None:
         """Submit a periodic task, unless the thread has not finished the previous one."""
 
         def run() -> None:
@@ -248,10 +249,6 @@ class Writer:
     def _clean_up_responses(self) -> None:
         self._transactions.attempt(self._response_cleanup.run_step)
         self.space.measure_unused()
-
-    def _release_space(self) -> None:
-        # On a full disk, a later tick tries again. Waiting for space here would block deletions.
-        self._transactions.attempt(self.space.release)
 
 
 def _check_contiguous(verb: str, end_seq: int, first_seq: int, last_seq: int, count: int) -> None:
