@@ -11,7 +11,6 @@ Example:
 `secure_store.blocking` offers the same interface for programs that do not use asyncio.
 """
 
-from secure_store.client.credentials import NewSecretId
 from secure_store.client.errors import (
     Conflict,
     Forbidden,
@@ -25,7 +24,7 @@ from secure_store.client.errors import (
     Untrusted,
     WrongService,
 )
-from secure_store.client.models import Adopted, Change, Entry, NewToken, Written
+from secure_store.client.models import Adopted, Change, Entry, NewSecretId, NewToken, Written
 from secure_store.client.secure_client import SecureClient
 from secure_store.client.trust import Trust
 

@@ -89,3 +89,23 @@ class Adopted(msgspec.Struct, frozen=True):
     degraded: bool
     limited_by: tuple[str, ...] = ()
     jwt_entries: int = 0
+
+
+class NewSecretId(Redacted, msgspec.Struct, frozen=True):
+    """The credentials with which a machine can log in.
+
+    Attributes:
+        role_id: The identifier of the AppRole.
+        secret_id: The secret. It cannot be retrieved again, and `repr` omits it.
+        accessor: The public identifier, used to list and destroy the secret ID.
+        expires_ms: The expiry time in UTC milliseconds, or None if the secret ID never expires.
+        uses_left: The number of logins that it allows, or None if there is no limit.
+    """
+
+    role_id: str
+    secret_id: str
+    accessor: str
+    expires_ms: int | None = None
+    uses_left: int | None = None
+
+    _secret_fields = ("role_id", "secret_id")

@@ -8,7 +8,6 @@ from collections import Counter
 from collections.abc import (
     AsyncIterator,
     Callable,
-    Collection,
     Coroutine,
     Iterable,
     Mapping,
@@ -22,11 +21,12 @@ from urllib.parse import quote
 import msgspec
 
 from secure_store.client._watch import Watch
+from secure_store.client.access import AccessMethods
 from secure_store.client.binary import decode_binary, encode_binary
 from secure_store.client.concurrent_reads import read_entries, run_in_tasks
-from secure_store.client.credentials import CredentialMethods, to_new_token
+from secure_store.client.encoding import Rows, encode_fields, to_rows
 from secure_store.client.errors import invalid_argument
-from secure_store.client.models import Adopted, Change, Entry, NewToken, Written
+from secure_store.client.models import Change, Entry, Written
 from secure_store.client.response import NodeResponse
 from secure_store.client.session import SERVICE, ClientClosedError, ReadFrom, Session
 from secure_store.client.trust import ContextCache, Trust, trust_from_environment
@@ -42,11 +42,10 @@ from secure_store.vendor.nodekit.formats.json_codec import argument_to_json, dec
 DEFAULT_TIMEOUT_S = 15.0
 ASK_TIMEOUT_S = 10.0
 PAGE_SIZE = 500
-type Rows = list[dict[str, Any]]  # Inside SecureClient, the name `list` refers to a method.
 type Versions = list[int]
 
 
-class SecureClient(CredentialMethods, AsyncOnly):
+class SecureClient(AccessMethods, AsyncOnly):
     """An asyncio client for a pair of secure store nodes.
 
     The client finds the primary and follows it after a failover. If it cannot reach the primary, it
@@ -190,7 +189,7 @@ class SecureClient(CredentialMethods, AsyncOnly):
         Raises:
             NotFound: The key or version does not exist, is deleted or has expired.
         """
-        response = await self._read("/get", {"key": key, "version": version}, reads_keys=True)
+        response = await self._read_keys("/get", {"key": key, "version": version})
         value = (
             decode_exactly(bytes(response.raw_field("value"))) if exact else response.body["value"]
         )
@@ -209,7 +208,7 @@ class SecureClient(CredentialMethods, AsyncOnly):
         Raises:
             NotFound: The key or version does not exist, is deleted or has expired.
         """
-        response = await self._read("/get", {"key": key, "version": version}, reads_keys=True)
+        response = await self._read_keys("/get", {"key": key, "version": version})
         return Entry(response.raw_field("value"), response.version or 0, response.stale)
 
     async def get_prefix(
@@ -284,7 +283,7 @@ class SecureClient(CredentialMethods, AsyncOnly):
             InvalidArgument: The value contains something that JSON would alter, such as infinity.
         """
         ttl_ms = merge_milliseconds("ttl", ttl, ttl_ms)
-        body = _encode_fields(key=key, expected_version=expected_version, ttl_ms=ttl_ms)
+        body = encode_fields(key=key, expected_version=expected_version, ttl_ms=ttl_ms)
         body["value"] = msgspec.Raw(to_json(value, "value", exact=exact))
         return await self._write("/set", key, body, idempotency_key)
 
@@ -357,7 +356,7 @@ class SecureClient(CredentialMethods, AsyncOnly):
             Conflict: `expected_version` is not the current version.
             NotFound: The key has no value.
         """
-        body = _encode_fields(key=key, expected_version=expected_version)
+        body = encode_fields(key=key, expected_version=expected_version)
         return await self._write("/delete", key, body, idempotency_key)
 
     async def undelete(
@@ -378,7 +377,7 @@ class SecureClient(CredentialMethods, AsyncOnly):
             NotFound: The version does not exist or is not soft-deleted.
         """
         return await self._write(
-            "/undelete", key, _encode_fields(key=key, version=version), idempotency_key
+            "/undelete", key, encode_fields(key=key, version=version), idempotency_key
         )
 
     async def destroy(
@@ -399,7 +398,7 @@ class SecureClient(CredentialMethods, AsyncOnly):
             NotFound: The key or version does not exist.
         """
         return await self._write(
-            "/destroy", key, _encode_fields(key=key, version=version), idempotency_key
+            "/destroy", key, encode_fields(key=key, version=version), idempotency_key
         )
 
     async def txn(
@@ -425,7 +424,7 @@ class SecureClient(CredentialMethods, AsyncOnly):
             Conflict: An `expected_version` did not match. Nothing was changed.
             NotFound: A key to delete has no value. Nothing was changed.
         """
-        rows = _to_rows(ops, "ops")
+        rows = to_rows(ops, "ops")
         if not rows:  # The nodes would take this for a cancellation.
             raise invalid_argument("ops must contain at least one operation")
         body = {
@@ -451,7 +450,7 @@ class SecureClient(CredentialMethods, AsyncOnly):
         after: str | None = ""
         while after is not None:
             query = {"prefix": prefix, "after": after, "limit": PAGE_SIZE}
-            page = (await self._read("/list", query, reads_keys=True)).body
+            page = (await self._read_keys("/list", query)).body
             for key in page["keys"]:
                 yield key
             after = page["next"]
@@ -468,7 +467,7 @@ class SecureClient(CredentialMethods, AsyncOnly):
         Raises:
             NotFound: The key does not exist.
         """
-        response = await self._read("/history", {"key": key}, reads_keys=True)
+        response = await self._read_keys("/history", {"key": key})
         versions: Rows = response.body["versions"]
         return versions
 
@@ -509,7 +508,7 @@ class SecureClient(CredentialMethods, AsyncOnly):
 
     def _create_watch(self, prefix: str, last_id: str) -> Watch:
         def build_watch_target() -> str:
-            _encode_fields(prefix=prefix)
+            encode_fields(prefix=prefix)
             return build_target("/watch", {"prefix": prefix})
 
         return Watch(self._session, build_watch_target, last_id)
@@ -523,196 +522,7 @@ class SecureClient(CredentialMethods, AsyncOnly):
             await asyncio.gather(*(watch.start() for watch in watches))
             self._new_watches.difference_update(references)
 
-    # Tokens, policies and nodes
-
-    async def create_token(
-        self,
-        roles: str | Sequence[str],
-        *,
-        ttl: Duration | None = None,
-        ttl_ms: int | None = None,
-        uses: int | None = None,
-        name: str = "",
-        renewable: bool = False,
-        max_ttl: Duration | None = None,
-    ) -> NewToken:
-        """Create a child of the client's token.
-
-        This request is not retried if its outcome is unknown. In that case, a token may exist whose
-        secret was never delivered.
-
-        Args:
-            roles: The new token's roles. They must not grant more than the client's token has.
-            ttl: Lifetime in seconds or as a `timedelta`. A token never outlives its parent.
-            ttl_ms: The same in milliseconds.
-            uses: Maximum number of requests that the token may make.
-            name: A label for the token list and the audit log.
-            renewable: Whether the token may extend its lifetime with `renew_self`.
-            max_ttl: The longest total lifetime, including renewals. The default is no limit.
-
-        Returns:
-            The new token.
-        """
-        ttl_ms = merge_milliseconds("ttl", ttl, ttl_ms)
-        role_list = [roles] if isinstance(roles, str) else list(roles)
-        body = _encode_fields(
-            roles=role_list,
-            name=name,
-            ttl_ms=ttl_ms,
-            uses=uses,
-            renewable=renewable or None,
-            max_ttl_ms=merge_milliseconds("max_ttl", max_ttl, None),
-        )
-        response = await self._mutate("POST", "/tokens", body, repeatable=False)
-        return to_new_token(response)
-
-    async def tokens(self) -> Rows:
-        """List all tokens.
-
-        Returns:
-            One dictionary per token, with its accessor and metadata but not its secret.
-        """
-        rows: Rows = (await self._read("/tokens", {})).body["tokens"]
-        return rows
-
-    async def revoke_token(self, accessor: str, *, idempotency_key: str | None = None) -> Written:
-        """Revoke a token and all of its descendants.
-
-        Args:
-            accessor: The token's accessor.
-            idempotency_key: Lets a later call repeat this write without applying it twice. It is
-                valid for 24 hours, with the same token. By default, each call generates its own.
-
-        Returns:
-            The result. If it is `degraded`, the replica has not applied the revocation yet.
-
-        Raises:
-            NotFound: The token does not exist.
-        """
-        body = _encode_fields(accessor=accessor)
-        response = await self._mutate("DELETE", "/tokens", body, idempotency_key=idempotency_key)
-        return Written(None, response.degraded, tuple(response.body.get("warnings", ())))
-
-    async def adopt_tokens(self, accessor: str) -> Adopted:
-        """Adopt the tokens, AppRoles, secret IDs, JWT roles and mounts of another static token.
-
-        They then no longer depend on that token, so it can be retired. The client's own token must
-        be a static token that is allowed to create all of them. The request is not retried if its
-        outcome is unknown. If the call fails, some entries may remain, so repeat it.
-
-        Args:
-            accessor: The name of the other static token, such as `file:ops`.
-
-        Returns:
-            How many tokens and AppRoles were adopted.
-
-        Raises:
-            Forbidden: The client's token is not static, or lacks a permission.
-            Conflict: The other token has no roles, or is not in the tokens file.
-        """
-        body = _encode_fields(accessor=accessor)
-        tokens = approles = jwt_entries = 0
-        limits: set[str] = set()
-        while True:
-            response = await self._mutate("POST", "/tokens/adopt", body, repeatable=False)
-            tokens += response.body["tokens"]
-            approles += response.body["approles"]
-            jwt_entries += response.body.get("jwt_entries", 0)
-            limits.update(response.body["limited_by"])
-            if not response.body["more"]:
-                return Adopted(
-                    tokens, approles, response.degraded, tuple(sorted(limits)), jwt_entries
-                )
-
-    async def policies(self) -> dict[str, Rows]:
-        """Read all policies.
-
-        Returns:
-            The rules of each role.
-        """
-        roles: dict[str, Rows] = (await self._read("/policies", {})).body["roles"]
-        return roles
-
-    async def policy(self, role: str) -> Rows:
-        """Read the policy of one role.
-
-        Args:
-            role: The name of the role.
-
-        Returns:
-            The role's rules.
-
-        Raises:
-            NotFound: The role does not exist.
-        """
-        path = f"/policies/{quote(role, safe='')}"
-        rules: Rows = (await self._read(path, {})).body["rules"]
-        return rules
-
-    async def put_policy(
-        self, role: str, rules: Sequence[Mapping[str, Any]], *, idempotency_key: str | None = None
-    ) -> Written:
-        """Replace the rules of a role, creating the role if necessary.
-
-        Args:
-            role: The name of the role.
-            rules: The rules. Each has a `pattern`, `verbs` and an optional `effect`.
-            idempotency_key: Lets a later call repeat this write without applying it twice. It is
-                valid for 24 hours, with the same token. By default, each call generates its own.
-
-        Returns:
-            The result of the write. Its `warnings` report rules without effect and access that
-            grows.
-
-        Raises:
-            Conflict: The change would remove the client's own access to policies.
-        """
-        body = {"rules": _to_rows(rules, "rules")}
-        path = f"/policies/{quote(role, safe='')}"
-        response = await self._mutate(
-            "PUT", path, body, keys=(path,), idempotency_key=idempotency_key
-        )
-        return Written(None, response.degraded, tuple(response.body.get("warnings", ())))
-
-    async def delete_policy(self, role: str, *, idempotency_key: str | None = None) -> Written:
-        """Delete the policy that `put_policy` has stored.
-
-        The role then has its rules from the policies file or its built-in rules. If it has neither,
-        it no longer exists, so it neither grants nor denies anything.
-
-        Args:
-            role: The name of the role.
-            idempotency_key: As for `put_policy`.
-
-        Returns:
-            The result of the write. Its `warnings` report access that grows.
-
-        Raises:
-            NotFound: The role has no stored policy.
-            Conflict: The deletion would remove the client's own access to policies.
-        """
-        path = f"/policies/{quote(role, safe='')}"
-        response = await self._mutate(
-            "DELETE", path, {}, keys=(path,), idempotency_key=idempotency_key
-        )
-        return Written(None, response.degraded, tuple(response.body.get("warnings", ())))
-
-    async def check_policy(self, role: str, verb: str, key: str) -> dict[str, Any]:
-        """Test whether a role allows an operation, without performing it.
-
-        Args:
-            role: The name of the role.
-            verb: The operation, such as `read` or `write`.
-            key: The key.
-
-        Returns:
-            A dictionary with `allowed` and the deciding `rule`, which is None if no rule matches.
-
-        Raises:
-            NotFound: The role does not exist.
-        """
-        path = f"/policies/{quote(role, safe='')}/check"
-        return dict((await self._read(path, {"verb": verb, "key": key})).body)
+    # Nodes
 
     async def ask(
         self,
@@ -755,6 +565,10 @@ class SecureClient(CredentialMethods, AsyncOnly):
 
     # Sending
 
+    async def _read_keys(self, path: str, query: Mapping[str, Any]) -> NodeResponse:
+        await self._start_watches()
+        return await self._read(path, query, reads_keys=True)
+
     async def _write(
         self, path: str, key: str, body: dict[str, Any], idempotency_key: str | None
     ) -> Written:
@@ -763,42 +577,6 @@ class SecureClient(CredentialMethods, AsyncOnly):
             "POST", path, body, keys=(str(key),), idempotency_key=idempotency_key
         )
         return Written(response.version, response.degraded)
-
-    async def _read(
-        self, path: str, query: Mapping[str, Any], *, reads_keys: bool = False
-    ) -> NodeResponse:
-        # Validate the query like a JSON body, so that the error names an argument such as bytes.
-        _encode_fields(**query)
-        if reads_keys:
-            await self._start_watches()
-        return await self._session.read(build_target(path, query), reads_keys=reads_keys)
-
-    async def _mutate(
-        self,
-        method: str,
-        path: str,
-        body: Any,
-        *,
-        keys: Collection[str] = (),
-        repeatable: bool = True,
-        idempotency_key: str | None = None,
-    ) -> NodeResponse:
-        """Send a write.
-
-        Args:
-            method: The HTTP method.
-            path: The request path.
-            body: The request body, which is encoded as JSON.
-            keys: What the write changes, if a later write can change that again. A policy or an
-                AppRole is named by its path.
-            repeatable: Whether to retry after an unknown outcome. This must be false for a route
-                that ignores idempotency keys, because each copy would take effect.
-            idempotency_key: The application's idempotency key.
-        """
-        text = msgspec.json.encode(body)
-        if idempotency_key is None and repeatable:
-            return await self._session.write_numbered(method, path, text, keys)
-        return await self._session.write(method, path, text, idempotency_key, keys)
 
 
 class _ClosingTransport(AsyncioTransport):
@@ -844,26 +622,9 @@ def parse_node_urls(urls: Urls) -> tuple[str, ...]:
     return parsed
 
 
-def _to_rows(items: Iterable[Mapping[str, Any]], name: str) -> Rows:
-    """Copy a list of dictionaries, or raise an `InvalidArgument` that names it."""
-    try:
-        return [dict(item) for item in items]
-    except TypeError, ValueError:
-        raise invalid_argument(f"{name} must be a list of dictionaries") from None
-
-
 def _encode_op(fields: dict[str, Any], name: str, *, exact: bool) -> msgspec.Raw:
     if (ttl := fields.pop("ttl", None)) is not None:
         fields["ttl_ms"] = merge_milliseconds(f"{name}.ttl", ttl, fields.get("ttl_ms"))
     if "value" in fields:
         fields["value"] = msgspec.Raw(to_json(fields["value"], f"{name}.value", exact=exact))
     return msgspec.Raw(argument_to_json(fields, name))
-
-
-def _encode_fields(**fields: Any) -> dict[str, Any]:
-    """Encode the arguments that are not None, or raise an error that names the invalid one."""
-    return {
-        name: msgspec.Raw(argument_to_json(value, name))
-        for name, value in fields.items()
-        if value is not None
-    }

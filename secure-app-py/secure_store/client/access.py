@@ -1,7 +1,6 @@
-"""The client's methods for logging in, for its own token and for AppRoles."""
+"""The client's methods for logging in, and for tokens, policies and AppRoles."""
 
 import os
-from abc import ABC, abstractmethod
 from collections.abc import Collection, Mapping, Sequence
 from typing import Any
 from urllib.parse import quote
@@ -9,53 +8,23 @@ from urllib.parse import quote
 import msgspec
 
 from secure_store.client._jwt_file import find_regular_file, read_jwt
+from secure_store.client.encoding import Rows, encode_fields, to_rows
 from secure_store.client.errors import Unauthenticated, invalid_argument
-from secure_store.client.models import NewToken, Written
+from secure_store.client.models import Adopted, NewSecretId, NewToken, Written
 from secure_store.client.response import NodeResponse
 from secure_store.client.session import Session
-from secure_store.vendor.nodekit.client.arguments import Duration, to_milliseconds
-from secure_store.vendor.nodekit.client.redaction import Redacted
-from secure_store.vendor.nodekit.formats.json_codec import argument_to_json
+from secure_store.vendor.nodekit.client.arguments import (
+    Duration,
+    merge_milliseconds,
+    to_milliseconds,
+)
+from secure_store.vendor.nodekit.client.messages import build_target
 
 
-class NewSecretId(Redacted, msgspec.Struct, frozen=True):
-    """The credentials with which a machine can log in.
-
-    Attributes:
-        role_id: The identifier of the AppRole.
-        secret_id: The secret. It cannot be retrieved again, and `repr` omits it.
-        accessor: The public identifier, used to list and destroy the secret ID.
-        expires_ms: The expiry time in UTC milliseconds, or None if the secret ID never expires.
-        uses_left: The number of logins that it allows, or None if there is no limit.
-    """
-
-    role_id: str
-    secret_id: str
-    accessor: str
-    expires_ms: int | None = None
-    uses_left: int | None = None
-
-    _secret_fields = ("role_id", "secret_id")
-
-
-class CredentialMethods(ABC):
-    """The part of `SecureClient` that manages credentials."""
+class AccessMethods:
+    """The part of `SecureClient` that manages credentials and policies."""
 
     _session: Session
-
-    @abstractmethod
-    async def _read(self, path: str, query: Mapping[str, Any]) -> NodeResponse: ...
-
-    @abstractmethod
-    async def _mutate(
-        self,
-        method: str,
-        path: str,
-        body: Any,
-        *,
-        keys: Collection[str] = (),
-        repeatable: bool = True,
-    ) -> NodeResponse: ...
 
     # The client's own token
 
@@ -134,7 +103,7 @@ class CredentialMethods(ABC):
         return token
 
     async def _request_token(self, **credentials: str | None) -> NewToken:
-        return to_new_token(await self._mutate("POST", "/login", _encode_body(**credentials)))
+        return _to_new_token(await self._mutate("POST", "/login", encode_fields(**credentials)))
 
     async def renew_self(self, *, ttl: Duration | None = None) -> int | None:
         """Extend the lifetime of the client's token, as far as its limits allow.
@@ -154,7 +123,7 @@ class CredentialMethods(ABC):
             Unauthenticated: The token has expired or was revoked.
             Refused: The token is not renewable.
         """
-        body = _encode_body(**_durations(ttl=ttl))
+        body = encode_fields(**_durations(ttl=ttl))
         response = await self._mutate("POST", "/tokens/self/renew", body, repeatable=False)
         expires_ms: int | None = response.body["expires_ms"]
         return expires_ms
@@ -206,7 +175,7 @@ class CredentialMethods(ABC):
         Returns:
             The new token.
         """
-        body = _encode_body(
+        body = encode_fields(
             roles=None if roles is None else _role_list(roles),
             renewable=renewable,
             uses=uses,
@@ -214,7 +183,7 @@ class CredentialMethods(ABC):
             **_durations(ttl=ttl, max_ttl=max_ttl),
         )
         response = await self._mutate("POST", "/tokens/self/children", body, repeatable=False)
-        return to_new_token(response)
+        return _to_new_token(response)
 
     async def capabilities(self, key: str) -> Sequence[str]:
         """List what the client's token may do with a key.
@@ -227,6 +196,197 @@ class CredentialMethods(ABC):
         """
         verbs: list[str] = (await self._read("/capabilities", {"key": key})).body["verbs"]
         return verbs
+
+    # Other tokens
+
+    async def create_token(
+        self,
+        roles: str | Sequence[str],
+        *,
+        ttl: Duration | None = None,
+        ttl_ms: int | None = None,
+        uses: int | None = None,
+        name: str = "",
+        renewable: bool = False,
+        max_ttl: Duration | None = None,
+    ) -> NewToken:
+        """Create a child of the client's token.
+
+        This request is not retried if its outcome is unknown. In that case, a token may exist whose
+        secret was never delivered.
+
+        Args:
+            roles: The new token's roles. They must not grant more than the client's token has.
+            ttl: Lifetime in seconds or as a `timedelta`. A token never outlives its parent.
+            ttl_ms: The same in milliseconds.
+            uses: Maximum number of requests that the token may make.
+            name: A label for the token list and the audit log.
+            renewable: Whether the token may extend its lifetime with `renew_self`.
+            max_ttl: The longest total lifetime, including renewals. The default is no limit.
+
+        Returns:
+            The new token.
+        """
+        ttl_ms = merge_milliseconds("ttl", ttl, ttl_ms)
+        body = encode_fields(
+            roles=_role_list(roles),
+            name=name,
+            ttl_ms=ttl_ms,
+            uses=uses,
+            renewable=renewable or None,
+            max_ttl_ms=merge_milliseconds("max_ttl", max_ttl, None),
+        )
+        response = await self._mutate("POST", "/tokens", body, repeatable=False)
+        return _to_new_token(response)
+
+    async def tokens(self) -> Rows:
+        """List all tokens.
+
+        Returns:
+            One dictionary per token, with its accessor and metadata but not its secret.
+        """
+        rows: Rows = (await self._read("/tokens", {})).body["tokens"]
+        return rows
+
+    async def revoke_token(self, accessor: str, *, idempotency_key: str | None = None) -> Written:
+        """Revoke a token and all of its descendants.
+
+        Args:
+            accessor: The token's accessor.
+            idempotency_key: Lets a later call repeat this write without applying it twice. It is
+                valid for 24 hours, with the same token. By default, each call generates its own.
+
+        Returns:
+            The result. If it is `degraded`, the replica has not applied the revocation yet.
+
+        Raises:
+            NotFound: The token does not exist.
+        """
+        body = encode_fields(accessor=accessor)
+        response = await self._mutate("DELETE", "/tokens", body, idempotency_key=idempotency_key)
+        return Written(None, response.degraded, tuple(response.body.get("warnings", ())))
+
+    async def adopt_tokens(self, accessor: str) -> Adopted:
+        """Adopt the tokens, AppRoles, secret IDs, JWT roles and mounts of another static token.
+
+        They then no longer depend on that token, so it can be retired. The client's own token must
+        be a static token that is allowed to create all of them. The request is not retried if its
+        outcome is unknown. If the call fails, some entries may remain, so repeat it.
+
+        Args:
+            accessor: The name of the other static token, such as `file:ops`.
+
+        Returns:
+            How many tokens and AppRoles were adopted.
+
+        Raises:
+            Forbidden: The client's token is not static, or lacks a permission.
+            Conflict: The other token has no roles, or is not in the tokens file.
+        """
+        body = encode_fields(accessor=accessor)
+        tokens = approles = jwt_entries = 0
+        limits: set[str] = set()
+        while True:
+            response = await self._mutate("POST", "/tokens/adopt", body, repeatable=False)
+            tokens += response.body["tokens"]
+            approles += response.body["approles"]
+            jwt_entries += response.body.get("jwt_entries", 0)
+            limits.update(response.body["limited_by"])
+            if not response.body["more"]:
+                return Adopted(
+                    tokens, approles, response.degraded, tuple(sorted(limits)), jwt_entries
+                )
+
+    # Policies
+
+    async def policies(self) -> dict[str, Rows]:
+        """Read all policies.
+
+        Returns:
+            The rules of each role.
+        """
+        roles: dict[str, Rows] = (await self._read("/policies", {})).body["roles"]
+        return roles
+
+    async def policy(self, role: str) -> Rows:
+        """Read the policy of one role.
+
+        Args:
+            role: The name of the role.
+
+        Returns:
+            The role's rules.
+
+        Raises:
+            NotFound: The role does not exist.
+        """
+        rules: Rows = (await self._read(_policy_path(role), {})).body["rules"]
+        return rules
+
+    async def put_policy(
+        self, role: str, rules: Sequence[Mapping[str, Any]], *, idempotency_key: str | None = None
+    ) -> Written:
+        """Replace the rules of a role, creating the role if necessary.
+
+        Args:
+            role: The name of the role.
+            rules: The rules. Each has a `pattern`, `verbs` and an optional `effect`.
+            idempotency_key: Lets a later call repeat this write without applying it twice. It is
+                valid for 24 hours, with the same token. By default, each call generates its own.
+
+        Returns:
+            The result of the write. Its `warnings` report rules without effect and access that
+            grows.
+
+        Raises:
+            Conflict: The change would remove the client's own access to policies.
+        """
+        body = {"rules": to_rows(rules, "rules")}
+        path = _policy_path(role)
+        response = await self._mutate(
+            "PUT", path, body, keys=(path,), idempotency_key=idempotency_key
+        )
+        return Written(None, response.degraded, tuple(response.body.get("warnings", ())))
+
+    async def delete_policy(self, role: str, *, idempotency_key: str | None = None) -> Written:
+        """Delete the policy that `put_policy` has stored.
+
+        The role then has its rules from the policies file or its built-in rules. If it has neither,
+        it no longer exists, so it neither grants nor denies anything.
+
+        Args:
+            role: The name of the role.
+            idempotency_key: As for `put_policy`.
+
+        Returns:
+            The result of the write. Its `warnings` report access that grows.
+
+        Raises:
+            NotFound: The role has no stored policy.
+            Conflict: The deletion would remove the client's own access to policies.
+        """
+        path = _policy_path(role)
+        response = await self._mutate(
+            "DELETE", path, {}, keys=(path,), idempotency_key=idempotency_key
+        )
+        return Written(None, response.degraded, tuple(response.body.get("warnings", ())))
+
+    async def check_policy(self, role: str, verb: str, key: str) -> dict[str, Any]:
+        """Test whether a role allows an operation, without performing it.
+
+        Args:
+            role: The name of the role.
+            verb: The operation, such as `read` or `write`.
+            key: The key.
+
+        Returns:
+            A dictionary with `allowed` and the deciding `rule`, which is None if no rule matches.
+
+        Raises:
+            NotFound: The role does not exist.
+        """
+        path = f"{_policy_path(role)}/check"
+        return dict((await self._read(path, {"verb": verb, "key": key})).body)
 
     # AppRoles
 
@@ -266,7 +426,7 @@ class CredentialMethods(ABC):
             token_period=token_period,
             secret_id_ttl=secret_id_ttl,
         )
-        body = _encode_body(
+        body = encode_fields(
             roles=_role_list(roles),
             token_uses=token_uses,
             secret_id_uses=secret_id_uses,
@@ -330,7 +490,7 @@ class CredentialMethods(ABC):
             NotFound: The AppRole does not exist.
         """
         path = f"{_approle_path(name)}/secret-ids"
-        body = _encode_body(uses=uses, **_durations(ttl=ttl))
+        body = encode_fields(uses=uses, **_durations(ttl=ttl))
         response = await self._mutate("POST", path, body, repeatable=False)
         return msgspec.convert(response.body, NewSecretId)
 
@@ -364,15 +524,55 @@ class CredentialMethods(ABC):
             NotFound: The AppRole or the secret ID does not exist.
         """
         path = f"{_approle_path(name)}/secret-ids"
-        response = await self._mutate("DELETE", path, _encode_body(accessor=accessor))
+        response = await self._mutate("DELETE", path, encode_fields(accessor=accessor))
         return Written(None, response.degraded)
 
+    # Sending
 
-def to_new_token(response: NodeResponse) -> NewToken:
+    async def _read(
+        self, path: str, query: Mapping[str, Any], *, reads_keys: bool = False
+    ) -> NodeResponse:
+        # Validate the query like a JSON body, so that the error names an argument such as bytes.
+        encode_fields(**query)
+        return await self._session.read(build_target(path, query), reads_keys=reads_keys)
+
+    async def _mutate(
+        self,
+        method: str,
+        path: str,
+        body: Any,
+        *,
+        keys: Collection[str] = (),
+        repeatable: bool = True,
+        idempotency_key: str | None = None,
+    ) -> NodeResponse:
+        """Send a write.
+
+        Args:
+            method: The HTTP method.
+            path: The request path.
+            body: The request body, which is encoded as JSON.
+            keys: What the write changes, if a later write can change that again. A policy or an
+                AppRole is named by its path.
+            repeatable: Whether to retry after an unknown outcome. This must be false for a route
+                that ignores idempotency keys, because each copy would take effect.
+            idempotency_key: The application's idempotency key.
+        """
+        text = msgspec.json.encode(body)
+        if idempotency_key is None and repeatable:
+            return await self._session.write_numbered(method, path, text, keys)
+        return await self._session.write(method, path, text, idempotency_key, keys)
+
+
+def _to_new_token(response: NodeResponse) -> NewToken:
     """Return the token that a response delivers."""
     fields = response.body
     undefined_roles = tuple(fields.get("undefined_roles", ()))
     return NewToken(fields["token"], fields["accessor"], fields.get("expires_ms"), undefined_roles)
+
+
+def _policy_path(role: str) -> str:
+    return f"/policies/{quote(role, safe='')}"
 
 
 def _approle_path(name: str) -> str:
@@ -392,8 +592,3 @@ def _durations(**durations: Duration | None) -> dict[str, int]:
         for name, duration in durations.items()
         if duration is not None
     }
-
-
-def _encode_body(**fields: object) -> msgspec.Raw:
-    present = {name: value for name, value in fields.items() if value is not None}
-    return msgspec.Raw(argument_to_json(present, "request"))
