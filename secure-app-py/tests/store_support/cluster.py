@@ -191,14 +191,18 @@ def run_command(root: Path, *args: str, **environment: str) -> subprocess.Comple
             timeout=3 * DEADLINE_S,
             check=False,
         )
-    stdout, stderr = io.StringIO(), io.StringIO()
+    # Like a real pipe, standard output also accepts bytes.
+    output, stderr = io.BytesIO(), io.StringIO()
+    stdout = io.TextIOWrapper(output, encoding="utf-8", newline="\n", write_through=True)
     with mock.patch.dict(os.environ, environment), chdir(root):
         try:
             with redirect_stdout(stdout), redirect_stderr(stderr):
                 exit_code = script.main(args)
         except SystemExit as exit_error:
             exit_code = int(exit_error.code or 0)
-    return subprocess.CompletedProcess(args, exit_code, stdout.getvalue(), stderr.getvalue())
+    return subprocess.CompletedProcess(
+        args, exit_code, output.getvalue().decode(), stderr.getvalue()
+    )
 
 
 def json_body(value: Any) -> bytes:
