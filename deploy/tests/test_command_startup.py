@@ -34,7 +34,7 @@ SHARED_MODULES = {
     "message_queue": "core.ids core.placement.ring",
     "mesi_cache": "core.near.borrower core.near.messages core.placement core.records core.step "
     "core.stored_form vendor.nodekit.peers.frames",
-    "secure_store": "core.access.policy core.keyspace.internal_keys",
+    "secure_store": "core.access.policy core.internal_keys",
 }
 STATUS_MODULES = "vendor.nodekit.lifecycle.facts vendor.nodekit.lifecycle.safe_to_stop"
 # The formats that only some commands need, by the package and the command's first word.
@@ -45,7 +45,7 @@ COMMAND_MODULES = {
     "core.kept_retention "
     "core.messages core.operations core.pass_through core.sequence_sets",
     ("secure_store", ("token",)): "core.access.lineage core.access.token_quotas "
-    "core.access.tokens core.keyspace.changes",
+    "core.access.token_changes core.access.tokens",
 }
 # The commands that run a node or work on its files. Every other command is checked.
 NODE_COMMANDS = dict.fromkeys(PACKAGES, ("dev", "doctor", "init", "serve", "token")) | {
