@@ -4,7 +4,7 @@ Use `CacheNode` to run a node inside your program, or `CacheClient` to use a run
 HTTP. `mesi_cache.blocking` has the same classes for programs without asyncio.
 
 To study the protocol, read DESIGN.md and then `core/machine.py`. `Member.start` in `node/member.py`
-shows the order of a start, for both standalone and embedded nodes. `memoize/computations.py`
+shows the order of a start, for both standalone and embedded nodes. `client/memoize/computations.py`
 explains how each memoized result is computed once for the whole cluster.
 """
 
@@ -16,6 +16,7 @@ from mesi_cache.vendor.nodekit.exports import list_names
 
 if TYPE_CHECKING:
     from mesi_cache.client import CacheClient
+    from mesi_cache.client.serializers import PickleSerializer, Serializer
     from mesi_cache.config import ConfigError
     from mesi_cache.embedded import CacheNode
     from mesi_cache.errors import (
@@ -36,7 +37,6 @@ if TYPE_CHECKING:
         VersionMismatch,
         WrongService,
     )
-    from mesi_cache.serializers import PickleSerializer, Serializer
 
 __version__ = "0.8.0"
 
@@ -45,8 +45,8 @@ _MODULE_BY_NAME = {
     "CacheClient": "client",
     "CacheNode": "embedded",
     "ConfigError": "vendor.nodekit.config.errors",
-    "PickleSerializer": "serializers",
-    "Serializer": "serializers",
+    "PickleSerializer": "client.serializers",
+    "Serializer": "client.serializers",
 }
 __all__ = [
     "CacheClient",

@@ -33,7 +33,7 @@ from django.conf import settings
 from django.core.cache.backends.base import DEFAULT_TIMEOUT, BaseCache
 from django.core.exceptions import ImproperlyConfigured
 
-from mesi_cache.web_cache import Secrets, WebCache
+from mesi_cache.blocking.web_cache import Secrets, WebCache
 
 __all__ = ["ClientCache", "EmbeddedCache"]
 

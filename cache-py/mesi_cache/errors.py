@@ -5,7 +5,7 @@ from dataclasses import dataclass
 from typing import Any
 
 from mesi_cache.core import step
-from mesi_cache.log_labels import redact_long_key
+from mesi_cache.core.log_labels import redact_long_key
 from mesi_cache.vendor.nodekit.client.redaction import Redacted
 from mesi_cache.vendor.nodekit.exceptions import (
     ClientError,

@@ -2,6 +2,7 @@
 
 from collections.abc import Callable
 
+from mesi_cache.core.log_labels import redact_long_key
 from mesi_cache.core.messages import (
     Fetch,
     FetchAck,
@@ -15,7 +16,6 @@ from mesi_cache.core.messages import (
     Put,
 )
 from mesi_cache.core.step import Found, Response, Transition, WriteResult
-from mesi_cache.log_labels import redact_long_key
 
 type NameLookup = Callable[[str], str]  # Maps a member name to its node ID.
 

@@ -19,7 +19,7 @@ from typing import Any, ClassVar, Self
 from flask import Flask
 from flask_caching.backends.base import BaseCache
 
-from mesi_cache.web_cache import WebCache
+from mesi_cache.blocking.web_cache import WebCache
 
 __all__ = ["ClientCache", "EmbeddedCache"]
 

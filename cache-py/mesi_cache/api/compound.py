@@ -13,9 +13,8 @@ import math
 
 from mesi_cache.api.service import KeyPage, Service
 from mesi_cache.core.records import Cas, Delete, Outcome, WriteId
-from mesi_cache.core.step import Missing, Unavailable, WriteResult
+from mesi_cache.core.step import ClearProgress, Missing, Unavailable, WriteResult
 from mesi_cache.core.stored_form import UNREADABLE, UNREADABLE_REASON
-from mesi_cache.operations import ClearProgress
 
 RESPONSE_TIMEOUT_S = 4.8  # Every request gets a response within 5 s.
 CLEAR_STEP_S = 2.0  # A step of `clear` starts no further deletes after this time.

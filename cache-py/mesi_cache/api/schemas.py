@@ -9,8 +9,13 @@ from msgspec import Meta
 from multidict import MultiMapping
 
 from mesi_cache.core import records
-from mesi_cache.core.stored_form import MAX_KEY_BYTES, MAX_PREFIX_BYTES, UNREADABLE
-from mesi_cache.validation import HEADER_SAFE_TEXT, MAX_BATCH
+from mesi_cache.core.stored_form import (
+    HEADER_SAFE_TEXT,
+    MAX_BATCH,
+    MAX_KEY_BYTES,
+    MAX_PREFIX_BYTES,
+    UNREADABLE,
+)
 from mesi_cache.vendor.nodekit.formats.json_codec import MAX_DIGITS, has_long_digit_run
 from mesi_cache.vendor.nodekit.http import json_body
 from mesi_cache.vendor.nodekit.http.errors import ApiError

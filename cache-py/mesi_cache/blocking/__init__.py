@@ -23,6 +23,7 @@ from typing import TYPE_CHECKING
 
 from mesi_cache.blocking.client import CacheClient
 from mesi_cache.blocking.memoized import Memoized
+from mesi_cache.client.serializers import PickleSerializer, Serializer
 from mesi_cache.errors import (
     CacheError,
     CacheUnavailable,
@@ -41,7 +42,6 @@ from mesi_cache.errors import (
     VersionMismatch,
     WrongService,
 )
-from mesi_cache.serializers import PickleSerializer, Serializer
 from mesi_cache.vendor.nodekit.config.errors import ConfigError
 from mesi_cache.vendor.nodekit.exports import list_names
 

@@ -6,7 +6,7 @@ from collections.abc import Callable, Coroutine
 from typing import Any, Concatenate, overload
 
 from mesi_cache.blocking.memoized import Memoized, ResultSource
-from mesi_cache.operations import CacheOperations
+from mesi_cache.client.operations import CacheOperations
 from mesi_cache.vendor.nodekit.client.transport.socket_transport import run_inline
 
 

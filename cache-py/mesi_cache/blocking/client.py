@@ -7,11 +7,11 @@ from typing import Any, Self
 from mesi_cache import client
 from mesi_cache.blocking.base import BlockingCache
 from mesi_cache.blocking.memoized import ResultSource
+from mesi_cache.client.memoize import circuit_breaker
+from mesi_cache.client.memoize.names import NameRegistry
+from mesi_cache.client.operations import CacheOperations
+from mesi_cache.client.validation import check_key
 from mesi_cache.core.step import Found
-from mesi_cache.memoize import circuit_breaker
-from mesi_cache.memoize.names import NameRegistry
-from mesi_cache.operations import CacheOperations
-from mesi_cache.validation import check_key
 from mesi_cache.vendor.nodekit.client.runtime.blocking import Blocking, signature_of
 from mesi_cache.vendor.nodekit.client.settings import SharedUrls
 from mesi_cache.vendor.nodekit.client.transport.socket_transport import SocketTransport, run_inline

@@ -1,7 +1,7 @@
 """`memoize` for regular functions.
 
 The calling thread builds the key, looks for a hit, runs the function and serializes its result.
-Only the protocol of `memoize/computations.py` runs on the background event loop.
+Only the protocol of `client/memoize/computations.py` runs on the background event loop.
 """
 
 import asyncio
@@ -12,12 +12,16 @@ from typing import Any, NamedTuple
 
 from msgspec import UNSET
 
+from mesi_cache.client.memoize import Cache
+from mesi_cache.client.memoize.cached_function import (
+    CachedFunction,
+    is_in_progress,
+    mark_in_progress,
+)
+from mesi_cache.client.memoize.computations import ComputationAbandonedError, consume_exception
+from mesi_cache.client.memoize.names import NameRegistry
+from mesi_cache.client.serializers import Serializer
 from mesi_cache.core.step import Found
-from mesi_cache.memoize import Cache
-from mesi_cache.memoize.cached_function import CachedFunction, is_in_progress, mark_in_progress
-from mesi_cache.memoize.computations import ComputationAbandonedError, consume_exception
-from mesi_cache.memoize.names import NameRegistry
-from mesi_cache.serializers import Serializer
 from mesi_cache.vendor.nodekit.client.runtime.blocking import run, submit
 from mesi_cache.vendor.nodekit.system.tasks import set_result_if_pending
 

@@ -12,13 +12,13 @@ from typing import Any, Self
 from mesi_cache import embedded
 from mesi_cache.blocking.base import BlockingCache
 from mesi_cache.blocking.memoized import ResultSource
+from mesi_cache.client.memoize.computations import consume_exception
+from mesi_cache.client.memoize.names import NameRegistry
+from mesi_cache.client.operations import CacheOperations
+from mesi_cache.client.validation import check_key
 from mesi_cache.core.step import Found
 from mesi_cache.embedded.member_operations import ThreadOperations
 from mesi_cache.errors import NotRunning
-from mesi_cache.memoize.computations import consume_exception
-from mesi_cache.memoize.names import NameRegistry
-from mesi_cache.operations import CacheOperations
-from mesi_cache.validation import check_key
 from mesi_cache.vendor.nodekit.client.runtime import forking
 from mesi_cache.vendor.nodekit.client.runtime.blocking import (
     Blocking,

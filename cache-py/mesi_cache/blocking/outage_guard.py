@@ -8,7 +8,7 @@ affects and however long it lasts.
 A home with a full disk accepts only reads and deletes. Deletes still go to it, because they free
 the disk. Reads are skipped, because they would return values whose update has been skipped.
 
-The breaker in `memoize/` needs an event loop, and opens before a failover can complete. That suits
+The breaker of `memoize` needs an event loop, and opens before a failover can complete. That suits
 results that can be computed again, but here it would drop invalidations in every failover.
 """
 
@@ -18,9 +18,9 @@ import time
 from contextlib import suppress
 
 from mesi_cache.blocking.base import BlockingCache
+from mesi_cache.client.operations import MAX_VERSION, CacheOperations
 from mesi_cache.client.process_exit import can_run_background_thread
 from mesi_cache.errors import CacheError, CacheUnavailable, NotRunning, VersionMismatch
-from mesi_cache.operations import MAX_VERSION, CacheOperations
 from mesi_cache.vendor.nodekit.client.runtime import forking
 from mesi_cache.vendor.nodekit.client.transport.socket_transport import run_inline
 

@@ -32,9 +32,8 @@ from mesi_cache.client.protocol import (
 from mesi_cache.client.routing import SLOW_RESPONSE_S, HomeRouter
 from mesi_cache.client.write_ids import CLEAR_KEY, LabeledWrite
 from mesi_cache.core.step import FORGOTTEN_REASON
-from mesi_cache.core.stored_form import is_safe_path
+from mesi_cache.core.stored_form import MAX_BATCH, is_safe_path
 from mesi_cache.errors import CacheError
-from mesi_cache.validation import MAX_BATCH
 from mesi_cache.vendor.nodekit.client.errors import (
     NodeError,
     UnavailableError,

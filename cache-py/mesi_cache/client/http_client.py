@@ -14,23 +14,22 @@ import msgspec
 
 from mesi_cache.client import protocol
 from mesi_cache.client.cluster import DELETE_MANY, WRITE_MANY, Cluster
-from mesi_cache.client.protocol import Row, encode_json
-from mesi_cache.client.reader import Reader
-from mesi_cache.core.records import Delete, Operation, Outcome
-from mesi_cache.core.step import Found, Unavailable, WriteResult
-from mesi_cache.errors import CacheUnavailable
-from mesi_cache.memoize import Cache, Memoizer, Shared
-from mesi_cache.memoize.computations import RECHECK_INTERVAL_S
-from mesi_cache.operations import (
+from mesi_cache.client.memoize import Cache, Memoizer, Shared
+from mesi_cache.client.memoize.computations import RECHECK_INTERVAL_S
+from mesi_cache.client.operations import (
     CacheOperations,
-    ClearProgress,
     ReadResponse,
     WriteResponse,
     found_or_raise,
     outcome_or_raise,
 )
-from mesi_cache.serializers import LocalValueCodec, Serializer
-from mesi_cache.validation import Duration, check_key
+from mesi_cache.client.protocol import Row, encode_json
+from mesi_cache.client.reader import Reader
+from mesi_cache.client.serializers import LocalValueCodec, Serializer
+from mesi_cache.client.validation import Duration, check_key
+from mesi_cache.core.records import Delete, Operation, Outcome
+from mesi_cache.core.step import ClearProgress, Found, Unavailable, WriteResult
+from mesi_cache.errors import CacheUnavailable
 from mesi_cache.vendor.nodekit.client.arguments import Tls, Urls, to_seconds
 from mesi_cache.vendor.nodekit.client.credentials import Token
 from mesi_cache.vendor.nodekit.client.runtime.async_only import AsyncOnly

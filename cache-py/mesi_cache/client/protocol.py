@@ -18,7 +18,7 @@ from mesi_cache.core.records import (
     Write,
 )
 from mesi_cache.core.step import Found, Missing, Unavailable, WriteResult
-from mesi_cache.core.stored_form import UNREADABLE
+from mesi_cache.core.stored_form import HEADER_SAFE_TEXT, UNREADABLE
 from mesi_cache.errors import (
     KEY_REUSED,
     ListingUnsupportedError,
@@ -28,7 +28,6 @@ from mesi_cache.errors import (
     invalid_argument,
     refusal,
 )
-from mesi_cache.validation import HEADER_SAFE_TEXT
 from mesi_cache.vendor.nodekit.client.messages import Request, Response, Safety, encode_headers
 from mesi_cache.vendor.nodekit.exceptions import INVALID_ARGUMENT_STATUSES
 

@@ -6,10 +6,10 @@ from collections.abc import Iterable, Sequence
 
 from mesi_cache.client.cluster import READ_MANY, Cluster
 from mesi_cache.client.near_cache import NearCache
+from mesi_cache.client.operations import ReadResponse
 from mesi_cache.client.protocol import Row, encode_json, read_request, to_read_response
 from mesi_cache.core.step import Found
 from mesi_cache.errors import invalid_argument
-from mesi_cache.operations import ReadResponse
 from mesi_cache.vendor.nodekit.client.transport.asyncio_transport import AsyncioTransport
 
 # A hit needs no waiting. A task that polls a key would thus block its event loop forever, unless

@@ -1,6 +1,6 @@
 """The output of the core: log entries, messages, responses and other effects."""
 
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, NamedTuple
 
 import msgspec
 
@@ -59,6 +59,13 @@ class Unavailable(msgspec.Struct, frozen=True):
 
 
 type Response = Found | Missing | WriteResult | Unavailable
+
+
+class ClearProgress(NamedTuple):
+    """The result of one step of `clear`. `next_cursor` is None once all keys are deleted."""
+
+    deleted: int
+    next_cursor: str | None
 
 
 class Transition(msgspec.Struct, frozen=True):

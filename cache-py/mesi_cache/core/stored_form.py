@@ -20,6 +20,8 @@ MAX_KEY_BYTES = 65_536  # The longest key that a client may use.
 MAX_STORED_KEY_BYTES = 256
 MAX_PREFIX_BYTES = 200  # A shortened key keeps at least this many of its first bytes.
 MAX_VALUE_BYTES = 16 << 20  # Larger values would hold up other peer messages.
+MAX_BATCH = 1000  # Keys in one HTTP request.
+HEADER_SAFE_TEXT = re.compile(r"[!-~](?:[ -~]{0,254}[!-~])?")  # An `Idempotency-Key` header.
 
 MARKER_START = b'{"$mesi_'  # The beginning of both binary values and placeholders.
 UNREADABLE = b'{"$mesi_unreadable":true}'

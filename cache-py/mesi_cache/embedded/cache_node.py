@@ -21,6 +21,10 @@ from typing import Any, Self
 
 import msgspec
 
+from mesi_cache.client.memoize import Cache, Memoizer, Shared
+from mesi_cache.client.operations import found_or_raise
+from mesi_cache.client.serializers import Serializer
+from mesi_cache.client.validation import check_key
 from mesi_cache.clock import seconds
 from mesi_cache.config import Config, ConfigError, parse
 from mesi_cache.core.cache.line import Line
@@ -32,10 +36,6 @@ from mesi_cache.core.stored_form import MARKER_START
 from mesi_cache.embedded.address_list import directory_name
 from mesi_cache.embedded.lifecycle import EmbeddedMember
 from mesi_cache.embedded.member_operations import MemberOperations
-from mesi_cache.memoize import Cache, Memoizer, Shared
-from mesi_cache.operations import found_or_raise
-from mesi_cache.serializers import Serializer
-from mesi_cache.validation import check_key
 from mesi_cache.vendor.nodekit.client.runtime.async_only import AsyncOnly
 from mesi_cache.vendor.nodekit.client.runtime.forking import check as check_fork
 from mesi_cache.vendor.nodekit.formats import json_codec

@@ -20,10 +20,11 @@ from typing import Any
 
 import pytest
 
-from mesi_cache import CacheNode, clock, operations
+from mesi_cache import CacheNode, clock
+from mesi_cache.client import operations
+from mesi_cache.client.memoize import computations
 from mesi_cache.config import Address, Config
 from mesi_cache.embedded import address_slots, cache_node, lifecycle
-from mesi_cache.memoize import computations
 from mesi_cache.node import member
 from mesi_cache.node.lifecycle.resources import MemberResources
 from mesi_cache.node.member import PortInUseError

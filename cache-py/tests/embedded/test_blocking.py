@@ -17,7 +17,7 @@ from mesi_cache.blocking import CacheClient, CacheNode, ConfigError, VersionMism
 @pytest.fixture
 def cache(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[CacheNode]:
     # Raise the timeout, so that a slow machine does not make memoized calls bypass the cache.
-    monkeypatch.setattr("mesi_cache.memoize.circuit_breaker.REQUEST_TIMEOUT_S", 30.0)
+    monkeypatch.setattr("mesi_cache.client.memoize.circuit_breaker.REQUEST_TIMEOUT_S", 30.0)
     with CacheNode(addr=f"127.0.0.1:{free_ports(1)[0]}", data_dir=tmp_path) as node:
         yield node
 

@@ -100,6 +100,21 @@ def test_node_loads_only_when_it_is_used(tmp_path: Path) -> None:
     run_program(LAZY_NODE, tmp_path)
 
 
+NODE_IMPORTS = """
+import sys
+import mesi_cache.server
+
+assert "mesi_cache.client" not in sys.modules
+from mesi_cache import CacheNode, PickleSerializer
+
+assert not {"mesi_cache.client.cluster", "mesi_cache.client.protocol"} & {*sys.modules}
+"""
+
+
+def test_nodes_load_no_http_client(tmp_path: Path) -> None:
+    run_program(NODE_IMPORTS, tmp_path)
+
+
 NODE_AFTER_MAIN_THREAD = """
 import os, sys, threading
 from mesi_cache import blocking

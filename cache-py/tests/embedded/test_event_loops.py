@@ -26,7 +26,7 @@ async def test_calls_from_another_loop_are_forwarded(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     # Raise the timeout, so that a slow machine does not make memoized calls bypass the cache.
-    monkeypatch.setattr("mesi_cache.memoize.circuit_breaker.REQUEST_TIMEOUT_S", 30.0)
+    monkeypatch.setattr("mesi_cache.client.memoize.circuit_breaker.REQUEST_TIMEOUT_S", 30.0)
     async with nodes(2, tmp_path) as (a, b):
         calls = 0
 

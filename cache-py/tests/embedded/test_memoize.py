@@ -35,7 +35,7 @@ def root(tmp_path_factory: pytest.TempPathFactory) -> Path:
 @pytest.fixture
 async def pair(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> AsyncIterator[list[CacheNode]]:
     # Raise the timeout, so that a slow machine does not make memoized calls bypass the cache.
-    monkeypatch.setattr("mesi_cache.memoize.circuit_breaker.REQUEST_TIMEOUT_S", 30.0)
+    monkeypatch.setattr("mesi_cache.client.memoize.circuit_breaker.REQUEST_TIMEOUT_S", 30.0)
     async with nodes(2, tmp_path, lease_ms=500) as started:
         yield started
 
@@ -144,7 +144,7 @@ async def test_result_expires_after_ttl(pair: list[CacheNode]) -> None:
 async def test_claim_is_renewed_during_long_computation(
     pair: list[CacheNode], monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr("mesi_cache.memoize.claims.CLAIM_TTL_S", 3.0)
+    monkeypatch.setattr("mesi_cache.client.memoize.claims.CLAIM_TTL_S", 3.0)
     source = Source()
     memoized = [node.memoize(prefix="long")(source.load) for node in pair]
     source.proceed.clear()
@@ -398,7 +398,7 @@ async def test_unserializable_result_raises_type_error(pair: list[CacheNode]) ->
 async def test_oversized_result_is_returned_but_not_cached(
     pair: list[CacheNode], monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr("mesi_cache.memoize.computations.MAX_RESULT_BYTES", 1000)
+    monkeypatch.setattr("mesi_cache.client.memoize.computations.MAX_RESULT_BYTES", 1000)
     source = Source()
     source.value = "x" * 1000
     load = pair[0].memoize(prefix="oversized")(source.load)

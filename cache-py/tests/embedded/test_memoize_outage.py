@@ -10,8 +10,8 @@ import pytest
 
 from cache_support.simulated_workers import Worker, Workers, nodes, until
 from mesi_cache import CacheNode, CacheUnavailable
+from mesi_cache.client.memoize.circuit_breaker import REQUEST_TIMEOUT_S
 from mesi_cache.core.step import Found, Unavailable
-from mesi_cache.memoize.circuit_breaker import REQUEST_TIMEOUT_S
 from testkit.sim.streams import StreamLoop
 
 pytestmark = pytest.mark.full

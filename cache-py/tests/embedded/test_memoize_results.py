@@ -14,10 +14,10 @@ from zoneinfo import ZoneInfo
 import pytest
 from msgspec import UNSET
 
-from mesi_cache.memoize.equivalence import find_difference
-from mesi_cache.memoize.results import ResultCodec
-from mesi_cache.memoize.type_hash import hash_type
-from mesi_cache.serializers import PickleSerializer
+from mesi_cache.client.memoize.equivalence import find_difference
+from mesi_cache.client.memoize.results import ResultCodec
+from mesi_cache.client.memoize.type_hash import hash_type
+from mesi_cache.client.serializers import PickleSerializer
 
 
 class Size(enum.StrEnum):
@@ -125,8 +125,8 @@ class Report:
 def test_ordinary_records_skip_the_slow_searches() -> None:
     result = [Animal(f"{number:0300}") for number in range(10)]
     with (
-        mock.patch("mesi_cache.memoize.unset_fields._find_models") as find_models,
-        mock.patch("mesi_cache.memoize.results._HUGE_INTEGER") as huge_integer,
+        mock.patch("mesi_cache.client.memoize.unset_fields._find_models") as find_models,
+        mock.patch("mesi_cache.client.memoize.results._HUGE_INTEGER") as huge_integer,
     ):
         assert round_trip(result, list[Animal]) == result
     assert not find_models.mock_calls

@@ -16,7 +16,7 @@ GENERATION_KEY = "memoize:generation:power"
 @pytest.fixture
 async def client(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> AsyncIterator[CacheClient]:
     # Raise the timeout, so that a slow machine does not make memoized calls bypass the cache.
-    monkeypatch.setattr("mesi_cache.memoize.circuit_breaker.REQUEST_TIMEOUT_S", 30.0)
+    monkeypatch.setattr("mesi_cache.client.memoize.circuit_breaker.REQUEST_TIMEOUT_S", 30.0)
     async with nodes(1, tmp_path) as (node,), CacheClient(node.url) as connected:
         yield connected
 

@@ -173,7 +173,7 @@ async def test_value_that_the_serializer_would_change_is_refused(pair: Pair, val
 
 
 async def test_memoize(pair: Pair, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("mesi_cache.memoize.circuit_breaker.REQUEST_TIMEOUT_S", 30.0)
+    monkeypatch.setattr("mesi_cache.client.memoize.circuit_breaker.REQUEST_TIMEOUT_S", 30.0)
     cache = await pair.open(serializer=SECRET)
     calls: list[int] = []
 

@@ -10,10 +10,10 @@ from cache_support.embedded_nodes import free_ports
 from cache_support.simulated_workers import Workers, nodes, until
 from mesi_cache import CacheNode, CacheUnavailable
 from mesi_cache.blocking import CacheClient, outage_guard
+from mesi_cache.client.memoize.circuit_breaker import CircuitBreaker
 from mesi_cache.core.step import Unavailable
 from mesi_cache.embedded import lifecycle
 from mesi_cache.embedded.address_slots import StandIns
-from mesi_cache.memoize.circuit_breaker import CircuitBreaker
 from testkit import cluster
 from testkit.sim.streams import StreamLoop
 

@@ -6,7 +6,7 @@ from contextvars import Context
 import pytest
 
 from cache_support.simulated_servers import simulate
-from mesi_cache.memoize.circuit_breaker import REQUEST_TIMEOUT_S
+from mesi_cache.client.memoize.circuit_breaker import REQUEST_TIMEOUT_S
 from testkit.sim.virtual_loop import current_process
 
 pytestmark = [pytest.mark.sim, pytest.mark.full]

@@ -12,9 +12,9 @@ import pytest
 
 from cache_support.simulated_servers import Servers, simulate
 from mesi_cache import CacheClient, blocking
-from mesi_cache.memoize.circuit_breaker import CircuitBreaker
-from mesi_cache.memoize.claims import CLAIM_TTL_S, ClaimWriter
-from mesi_cache.memoize.computations import MAX_RERUN_CHECKS_PER_S
+from mesi_cache.client.memoize.circuit_breaker import CircuitBreaker
+from mesi_cache.client.memoize.claims import CLAIM_TTL_S, ClaimWriter
+from mesi_cache.client.memoize.computations import MAX_RERUN_CHECKS_PER_S
 
 pytestmark = [pytest.mark.sim, pytest.mark.full]
 

@@ -14,11 +14,11 @@ from cache_support.fake_origin import FakeOrigin
 from cache_support.origin_servers import WebDav, needs_nginx, nginx_origin
 from mesi_cache import CacheClient, CacheNode, CacheUnavailable, blocking
 from mesi_cache.core.records import Record
+from mesi_cache.core.stored_form import MAX_BATCH
 from mesi_cache.storage.database.sqlite_store import SqliteFile
 from mesi_cache.storage.origin.origin_store import OriginStore
 from mesi_cache.storage.origin.origins import HttpOrigin
 from mesi_cache.storage.store import EXPIRY_GRACE_MS, SaveBatch, StoreUnavailableError
-from mesi_cache.validation import MAX_BATCH
 from testkit.cluster import free_port
 
 pytestmark = [needs_nginx, pytest.mark.cluster, pytest.mark.full]

@@ -4,7 +4,7 @@ from pathlib import Path
 
 import msgspec
 
-from mesi_cache.memoize.claims import Claim, parse_claim
+from mesi_cache.client.memoize.claims import Claim, parse_claim
 
 STORED = (Path(__file__).parents[1] / "fixtures" / "claim_with_reruns.json").read_bytes().strip()
 

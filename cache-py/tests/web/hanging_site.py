@@ -6,7 +6,7 @@ from collections.abc import Callable
 from pathlib import Path
 
 from mesi_cache import blocking
-from mesi_cache.memoize import circuit_breaker
+from mesi_cache.client.memoize import circuit_breaker
 
 circuit_breaker.REQUEST_TIMEOUT_S = 30.0  # A slow machine must not make calls bypass the cache.
 cache = getattr(blocking, os.environ["CACHE_CLASS"])(os.environ["LOCATION"].split(","))

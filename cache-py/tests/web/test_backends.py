@@ -14,8 +14,13 @@ from urllib.request import urlopen
 import pytest
 
 from cache_support.embedded_nodes import free_ports
-from mesi_cache import web_cache
-from mesi_cache.blocking import CacheNode, CacheUnavailable, PickleSerializer, shared_caches
+from mesi_cache.blocking import (
+    CacheNode,
+    CacheUnavailable,
+    PickleSerializer,
+    shared_caches,
+    web_cache,
+)
 from mesi_cache.errors import NotAnInteger, ValueTooLarge
 
 pytestmark = [pytest.mark.full, pytest.mark.cluster]

@@ -15,8 +15,8 @@ pytestmark = [pytest.mark.full, pytest.mark.cluster]
 IMPORT = "from mesi_cache.blocking import CacheClient, CacheNode"
 PROGRAM = """
 import asyncio, sys, threading, time
-import mesi_cache.memoize.circuit_breaker
-mesi_cache.memoize.circuit_breaker.REQUEST_TIMEOUT_S = 30  # The machine may be slow.
+import mesi_cache.client.memoize.circuit_breaker
+mesi_cache.client.memoize.circuit_breaker.REQUEST_TIMEOUT_S = 30  # The machine may be slow.
 
 def in_parallel(function):
     results = []

@@ -50,7 +50,7 @@ async def test_threaded_site_survives_a_hung_run(tmp_path: Path, cache_class: st
 async def test_asyncio_callers_survive_a_hung_run(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr("mesi_cache.memoize.circuit_breaker.REQUEST_TIMEOUT_S", 30.0)
+    monkeypatch.setattr("mesi_cache.client.memoize.circuit_breaker.REQUEST_TIMEOUT_S", 30.0)
     async with nodes(1, tmp_path) as (node,), CacheClient(node.url) as client:
 
         async def price() -> int:

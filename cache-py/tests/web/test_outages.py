@@ -21,7 +21,7 @@ VALUES = {f"key{number}": number for number in range(60)}
 
 def count_failed_calls(caplog):
     """Return how many calls were sent and failed. Skipped calls are not logged."""
-    return sum(record.name == "mesi_cache.web_cache" for record in caplog.records)
+    return sum(record.name == "mesi_cache.blocking.web_cache" for record in caplog.records)
 
 
 def use_every_operation(cache):

@@ -37,6 +37,7 @@ from mesi_cache.core.directory.invalidations import MAX_INVALIDATIONS, Invalidat
 from mesi_cache.core.directory.outcomes import RecordedOutcomes
 from mesi_cache.core.directory.table import BUSY, STABLE, TABLE, Action, Event, State
 from mesi_cache.core.directory.write_sessions import CANCELED, marker_name, session_key
+from mesi_cache.core.log_labels import redact_long_key
 from mesi_cache.core.messages import (
     CLIENTS,
     Fetch,
@@ -73,7 +74,6 @@ from mesi_cache.core.records import (
 from mesi_cache.core.sequence import first_sequence
 from mesi_cache.core.settings import Settings
 from mesi_cache.core.step import NEVER, Step
-from mesi_cache.log_labels import redact_long_key
 from mesi_cache.vendor.nodekit.invariants import InvariantViolation
 
 

@@ -41,8 +41,8 @@ from dataclasses import dataclass, field, replace
 
 import msgspec
 
+from mesi_cache.core.log_labels import label_key
 from mesi_cache.core.records import LogEntry, Record
-from mesi_cache.log_labels import label_key
 from mesi_cache.storage.database.file_store import FileStore
 from mesi_cache.storage.database.sqlite_store import (
     NEVER_MS,

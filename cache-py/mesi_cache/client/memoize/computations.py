@@ -48,16 +48,16 @@ from typing import Any, NamedTuple, Protocol
 
 import msgspec
 
+from mesi_cache.client.memoize.cached_function import CachedFunction
+from mesi_cache.client.memoize.circuit_breaker import Cache as GuardedCache
+from mesi_cache.client.memoize.circuit_breaker import CircuitBreaker
+from mesi_cache.client.memoize.claims import Claim, ClaimWriter, now_s, parse_claim
+from mesi_cache.client.validation import MAX_TTL_S
+from mesi_cache.core.log_labels import label_key
 from mesi_cache.core.records import Cas
 from mesi_cache.core.step import Found
 from mesi_cache.core.stored_form import MAX_VALUE_BYTES
 from mesi_cache.errors import CacheUnavailable, ValueTooLarge
-from mesi_cache.log_labels import label_key
-from mesi_cache.memoize.cached_function import CachedFunction
-from mesi_cache.memoize.circuit_breaker import Cache as GuardedCache
-from mesi_cache.memoize.circuit_breaker import CircuitBreaker
-from mesi_cache.memoize.claims import Claim, ClaimWriter, now_s, parse_claim
-from mesi_cache.validation import MAX_TTL_S
 from mesi_cache.vendor.nodekit.system.tasks import set_result_if_pending
 
 log = logging.getLogger(__name__)

@@ -15,6 +15,10 @@ from typing import Any, Concatenate
 
 from mesi_cache.blocking.shared_caches import get_client, get_node
 from mesi_cache.client.http_client import DEFAULT_TIMEOUT_S
+from mesi_cache.client.operations import MAX_INCREMENT, MAX_VERSION
+from mesi_cache.client.serializers import PickleSerializer
+from mesi_cache.client.validation import MAX_TTL_S, check_prefix
+from mesi_cache.core.log_labels import label_key, redact_long_key
 from mesi_cache.core.step import Unavailable
 from mesi_cache.core.stored_form import is_safe_path, shorten_key
 from mesi_cache.errors import (
@@ -27,10 +31,6 @@ from mesi_cache.errors import (
     ValueTooLarge,
     VersionMismatch,
 )
-from mesi_cache.log_labels import label_key, redact_long_key
-from mesi_cache.operations import MAX_INCREMENT, MAX_VERSION
-from mesi_cache.serializers import PickleSerializer
-from mesi_cache.validation import MAX_TTL_S, check_prefix
 from mesi_cache.vendor.nodekit.client.arguments import to_seconds
 
 log = logging.getLogger(__name__)

@@ -11,7 +11,7 @@ from collections import deque
 from collections.abc import Iterable
 from typing import Any, NamedTuple
 
-from mesi_cache.memoize.fields import attributes_of, field_names
+from mesi_cache.client.memoize.fields import attributes_of, field_names
 
 _SIMPLE_TYPES = frozenset({str, int, bool, bytes, type(None)})
 

@@ -5,7 +5,7 @@ import pickle
 from collections.abc import Iterable
 from typing import Any, Protocol
 
-from mesi_cache import validation
+from mesi_cache.client import validation
 from mesi_cache.core.records import MAX_INTEGER
 from mesi_cache.core.stored_form import (
     MARKER_START,
@@ -19,7 +19,7 @@ from mesi_cache.errors import InvalidArgument, UnreadableValue, invalid_argument
 MAX_VERIFIED_BYTES = 32 << 20
 _VERIFIED_ENTRY_BYTES = 300  # The approximate overhead of remembering one value.
 _SIGNATURE_BYTES = 32
-_SIGNING_CONTEXT = b"mesi_cache.PickleSerializer"
+_SIGNING_CONTEXT = b"mesi_cache.PickleSerializer"  # Part of every stored signature.
 # Loading data with these modules can run arbitrary code.
 _UNSAFE_MODULES = frozenset({"pickle", "_pickle", "cloudpickle", "dill", "jsonpickle", "marshal"})
 

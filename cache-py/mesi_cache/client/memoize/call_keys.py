@@ -17,8 +17,7 @@ from typing import Any, Final
 
 import msgspec
 
-from mesi_cache.core.stored_form import is_safe_path
-from mesi_cache.memoize.arguments import (
+from mesi_cache.client.memoize.arguments import (
     SCALARS,
     ExpectedTypes,
     are_plain,
@@ -26,8 +25,9 @@ from mesi_cache.memoize.arguments import (
     expected_types,
     expects_plain_json,
 )
-from mesi_cache.memoize.fields import resolve_annotations
-from mesi_cache.memoize.names import LOCALS, NameRegistry, class_name, method_name
+from mesi_cache.client.memoize.fields import resolve_annotations
+from mesi_cache.client.memoize.names import LOCALS, NameRegistry, class_name, method_name
+from mesi_cache.core.stored_form import is_safe_path
 
 MAX_ARGUMENTS_BYTES: Final = 200
 MAX_PREFIX_BYTES: Final = 55

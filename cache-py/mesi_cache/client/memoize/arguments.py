@@ -39,14 +39,14 @@ from typing import Any, Final, NamedTuple, cast
 
 import msgspec
 
-from mesi_cache.memoize.fields import (
+from mesi_cache.client.memoize.fields import (
     attributes_of,
     field_names,
     resolve_annotations,
     unwrap_annotation,
 )
-from mesi_cache.memoize.names import class_name
-from mesi_cache.memoize.type_tags import STRING_TYPES
+from mesi_cache.client.memoize.names import class_name
+from mesi_cache.client.memoize.type_tags import STRING_TYPES
 
 SCALARS: Final = frozenset({str, int, bool, types.NoneType})
 """Types whose JSON encoding is unambiguous."""

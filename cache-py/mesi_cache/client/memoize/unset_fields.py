@@ -10,8 +10,8 @@ from typing import Any
 
 import msgspec
 
-from mesi_cache.memoize.arguments import SCALARS
-from mesi_cache.memoize.fields import field_names
+from mesi_cache.client.memoize.arguments import SCALARS
+from mesi_cache.client.memoize.fields import field_names
 
 
 def list_unset_fields(result: Any) -> list[list[str]]:

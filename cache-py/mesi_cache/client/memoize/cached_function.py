@@ -7,12 +7,12 @@ from typing import Any
 
 from msgspec import UNSET
 
+from mesi_cache.client.memoize.call_keys import CallKeys
+from mesi_cache.client.memoize.names import NameRegistry
+from mesi_cache.client.memoize.results import ResultCodec
+from mesi_cache.client.serializers import Serializer
+from mesi_cache.client.validation import MAX_TTL_S, Duration, ttl_to_ms
 from mesi_cache.core.step import Found
-from mesi_cache.memoize.call_keys import CallKeys
-from mesi_cache.memoize.names import NameRegistry
-from mesi_cache.memoize.results import ResultCodec
-from mesi_cache.serializers import Serializer
-from mesi_cache.validation import MAX_TTL_S, Duration, ttl_to_ms
 
 RERUN_AFTER_S = 30
 

@@ -10,7 +10,7 @@ from enum import Enum
 from hashlib import blake2b
 from typing import Any
 
-from mesi_cache.memoize.fields import field_names, resolve_annotations, unwrap_annotation
+from mesi_cache.client.memoize.fields import field_names, resolve_annotations, unwrap_annotation
 
 
 def hash_type(annotation: Any) -> str:

@@ -1,6 +1,5 @@
 """Validation of the keys and durations that Python callers pass in, and the JSON encoding."""
 
-import re
 from datetime import timedelta
 from typing import Any
 
@@ -18,8 +17,6 @@ from mesi_cache.vendor.nodekit.formats import json_codec
 
 MAX_TTL_S = 10 * 365 * 86_400
 MAX_IDEMPOTENCY_KEY_LENGTH = 256
-MAX_BATCH = 1000  # Keys in one HTTP request.
-HEADER_SAFE_TEXT = re.compile(r"[!-~](?:[ -~]{0,254}[!-~])?")
 
 type Duration = float | timedelta
 """A number of seconds, or a `timedelta`."""

@@ -22,12 +22,12 @@ from typing import Any
 import msgspec
 from msgspec import UNSET, UnsetType
 
-from mesi_cache.memoize.equivalence import Difference, find_difference
-from mesi_cache.memoize.fields import resolve_annotations
-from mesi_cache.memoize.type_hash import hash_type
-from mesi_cache.memoize.type_tags import add_tags, remove_tags
-from mesi_cache.memoize.unset_fields import list_unset_fields, restore_unset_fields
-from mesi_cache.serializers import PickleSerializer, Serializer, restore, serialize
+from mesi_cache.client.memoize.equivalence import Difference, find_difference
+from mesi_cache.client.memoize.fields import resolve_annotations
+from mesi_cache.client.memoize.type_hash import hash_type
+from mesi_cache.client.memoize.type_tags import add_tags, remove_tags
+from mesi_cache.client.memoize.unset_fields import list_unset_fields, restore_unset_fields
+from mesi_cache.client.serializers import PickleSerializer, Serializer, restore, serialize
 from mesi_cache.vendor.nodekit.formats.json_codec import (
     MAX_DIGITS,
     has_long_digit_run,

@@ -14,19 +14,19 @@ from typing import Any, Concatenate, Protocol, Self, cast, overload
 
 from msgspec import UNSET
 
-from mesi_cache.core.step import Found
-from mesi_cache.memoize.cached_function import (
+from mesi_cache.client.memoize.cached_function import (
     RERUN_AFTER_S,
     CachedFunction,
     is_in_progress,
     mark_in_progress,
 )
-from mesi_cache.memoize.circuit_breaker import CircuitBreaker
-from mesi_cache.memoize.computations import Computations, WatchableCache
-from mesi_cache.memoize.methods import MemoizedMethod
-from mesi_cache.memoize.names import NameRegistry
-from mesi_cache.serializers import Serializer
-from mesi_cache.validation import Duration, ttl_to_ms
+from mesi_cache.client.memoize.circuit_breaker import CircuitBreaker
+from mesi_cache.client.memoize.computations import Computations, WatchableCache
+from mesi_cache.client.memoize.methods import MemoizedMethod
+from mesi_cache.client.memoize.names import NameRegistry
+from mesi_cache.client.serializers import Serializer
+from mesi_cache.client.validation import Duration, ttl_to_ms
+from mesi_cache.core.step import Found
 
 
 class Cache(WatchableCache, Protocol):

@@ -9,8 +9,17 @@ import time
 from abc import ABC, abstractmethod
 from collections.abc import Iterable, Mapping, Sequence
 from types import EllipsisType
-from typing import Any, NamedTuple
+from typing import Any
 
+from mesi_cache.client.serializers import Serializer, ValueCodec
+from mesi_cache.client.validation import (
+    Duration,
+    check_idempotency_key,
+    check_key,
+    check_prefix,
+    ttl_to_ms,
+)
+from mesi_cache.core.log_labels import redact_long_key
 from mesi_cache.core.records import (
     KEEP_TTL,
     Cas,
@@ -21,7 +30,7 @@ from mesi_cache.core.records import (
     Outcome,
     Write,
 )
-from mesi_cache.core.step import Found, Missing, Unavailable, WriteResult
+from mesi_cache.core.step import ClearProgress, Found, Missing, Unavailable, WriteResult
 from mesi_cache.errors import (
     KEY_REUSED,
     CacheUnavailable,
@@ -32,15 +41,6 @@ from mesi_cache.errors import (
     VersionMismatch,
     invalid_argument,
 )
-from mesi_cache.log_labels import redact_long_key
-from mesi_cache.serializers import Serializer, ValueCodec
-from mesi_cache.validation import (
-    Duration,
-    check_idempotency_key,
-    check_key,
-    check_prefix,
-    ttl_to_ms,
-)
 
 log = logging.getLogger(__name__)
 
@@ -50,13 +50,6 @@ OUTAGE_LOG_INTERVAL_S = 10.0
 
 ReadResponse = Found | Missing | Unavailable
 type WriteResponse = WriteResult | Unavailable
-
-
-class ClearProgress(NamedTuple):
-    """The result of one step of `clear`. `next_cursor` is None once all keys are deleted."""
-
-    deleted: int
-    next_cursor: str | None
 
 
 class CacheOperations(ABC):

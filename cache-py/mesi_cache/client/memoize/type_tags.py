@@ -16,7 +16,7 @@ from zoneinfo import ZoneInfo
 
 import msgspec
 
-from mesi_cache.memoize.names import find_class
+from mesi_cache.client.memoize.names import find_class
 from mesi_cache.vendor.nodekit.formats.json_codec import MAX_DIGITS
 
 _INTEGER_LIMIT: Final = 10**MAX_DIGITS  # The HTTP API rejects longer integers.

@@ -13,9 +13,9 @@ from contextlib import suppress
 import msgspec
 from msgspec.structs import replace
 
+from mesi_cache.client.memoize.circuit_breaker import CircuitBreaker
 from mesi_cache.core.records import Cas
 from mesi_cache.errors import CacheUnavailable
-from mesi_cache.memoize.circuit_breaker import CircuitBreaker
 from mesi_cache.vendor.nodekit.system.tasks import start_restarting
 
 CLAIM_TTL_S = 5.0
