@@ -3,7 +3,7 @@
 Use `CacheNode` to run a node inside your program, or `CacheClient` to use a running cluster over
 HTTP. `mesi_cache.blocking` has the same classes for programs without asyncio.
 
-To study the protocol, read DESIGN.md and then `core/machine.py`. `Member.start` in `node/member.py`
+To study the protocol, read DESIGN.md and then `core/machine.py`. `Member.start` in `api/member.py`
 shows the order of a start, for both standalone and embedded nodes. `client/memoize/computations.py`
 explains how each memoized result is computed once for the whole cluster.
 """
@@ -12,6 +12,7 @@ from functools import partial
 from importlib import import_module
 from typing import TYPE_CHECKING
 
+from mesi_cache.core.version import __version__ as __version__
 from mesi_cache.vendor.nodekit.exports import list_names
 
 if TYPE_CHECKING:
@@ -37,8 +38,6 @@ if TYPE_CHECKING:
         VersionMismatch,
         WrongService,
     )
-
-__version__ = "0.8.0"
 
 # The other exported names are in `errors`.
 _MODULE_BY_NAME = {

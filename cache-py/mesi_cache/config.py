@@ -6,13 +6,15 @@ it as one line on stderr and exits with status 2.
 
 import logging
 import os
+import ssl
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field, replace
+from importlib.util import find_spec
 from pathlib import Path
-from typing import get_args
+from typing import NoReturn, get_args
+from urllib.parse import parse_qsl, unquote_plus, urlsplit
 
 from mesi_cache.core.cache.slots import Policy
-from mesi_cache.store_url import check_store_url
 from mesi_cache.vendor.nodekit.config import settings
 from mesi_cache.vendor.nodekit.config.access import Access, choose_access
 from mesi_cache.vendor.nodekit.config.address_settings import (
@@ -38,13 +40,16 @@ from mesi_cache.vendor.nodekit.config.settings import (
     setting,
     yes_or_no,
 )
+from mesi_cache.vendor.nodekit.config.tls import describe_load_error
 
 __all__ = ["Address", "Config", "ConfigError", "TlsFiles", "parse"]
 
 log = logging.getLogger(__name__)
 
 _ORIGIN_SCHEMES = ("redis://", "rediss://", "http://", "https://")
-_INVALID_STORE = "expected memory, sqlite:PATH, redis://… or http(s)://…, got {!r}"
+# The options of an origin's URL, as redis-py names them. None turns off the verification of the
+# server's certificate.
+_TLS_OPTIONS = ("ssl_ca_certs", "ssl_certfile", "ssl_keyfile")
 
 
 def _parse_dial(text: str) -> tuple[str, str]:
@@ -59,14 +64,90 @@ def _parse_store(text: str) -> str:
     if text == "memory":
         return text
     if text.startswith(_ORIGIN_SCHEMES):
-        check_store_url(text)
+        _check_origin_url(text)
         return text
     path = os.path.expanduser(text.removeprefix("sqlite:"))
     if not text.startswith("sqlite:") or not path:
-        raise ValueError(_INVALID_STORE.format(text))
+        raise ValueError(f"expected memory, sqlite:PATH, redis://… or http(s)://…, got {text!r}")
     if not Path(path).parent.is_dir():
         raise ValueError(f"no such directory: {Path(path).parent}")
     return f"sqlite:{path}"
+
+
+def _check_origin_url(url: str) -> None:
+    """Raise `ValueError` if the URL is invalid or one of its files cannot be loaded.
+
+    The message does not quote the URL, which may contain a password.
+    """
+    url, tls_files = split_tls_files(url)
+    parts = urlsplit(url)
+    try:
+        port = parts.port
+    except ValueError:
+        port = 0  # Not a valid port number, so the check below rejects the URL.
+    if not parts.hostname or port == 0 or parts.fragment:
+        raise ValueError(f"expected {parts.scheme}://host, optionally with a port and a path")
+    tls_options = f"{', '.join(_TLS_OPTIONS)} for TLS"
+    if parts.scheme in ("redis", "rediss"):
+        if find_spec("redis") is None:
+            raise ValueError("Redis requires redis-py: pip install redis")
+        if any(name != "prefix" for name, _ in parse_qsl(parts.query, keep_blank_values=True)):
+            raise ValueError(f"a Redis URL accepts only the option prefix, and {tls_options}")
+        if parts.path.strip("/") and not parts.path.strip("/").isdigit():
+            raise ValueError("expected redis://host:port/NUMBER")
+    elif parts.query or parts.username is not None:
+        raise ValueError(f"an origin's URL accepts no user name, and no options but {tls_options}")
+    if tls_files and parts.scheme in ("redis", "http"):
+        raise ValueError(f"{', '.join(tls_files)}: use {parts.scheme}s:// to connect with TLS")
+    if tls_files:
+        create_tls_context(tls_files)
+
+
+def split_tls_files(url: str) -> tuple[str, dict[str, str]]:
+    """Return the URL without its TLS options, and the path that each of those options names.
+
+    The rest of the URL keeps its spelling, because a data directory records it.
+    """
+    address, _, query = url.partition("?")
+    tls_files, other_options = {}, []
+    for option in query.split("&"):
+        name, _, path = option.partition("=")
+        if name in _TLS_OPTIONS:
+            tls_files[name] = unquote_plus(path)
+        else:
+            other_options.append(option)
+    return f"{address}?{'&'.join(other_options)}".removesuffix("?"), tls_files
+
+
+def create_tls_context(tls_files: Mapping[str, str]) -> ssl.SSLContext:
+    """Create a context that trusts the system's certificates, and add `tls_files` to it.
+
+    Raises:
+        ValueError: A file cannot be loaded.
+    """
+    ca_certs, certfile, keyfile = map(tls_files.get, _TLS_OPTIONS)
+    context = ssl.create_default_context()
+    context.verify_flags &= ~ssl.VERIFY_X509_STRICT  # It rejects a CA from `openssl req -x509`.
+    try:
+        if ca_certs is not None:
+            context.load_verify_locations(ca_certs)
+    except OSError as e:
+        reason = describe_load_error(e)
+        raise ValueError(f"cannot load ssl_ca_certs={ca_certs} as a PEM file: {reason}") from None
+    try:
+        if certfile is not None:
+            context.load_cert_chain(certfile, keyfile, _reject_passphrase)
+        elif keyfile is not None:
+            raise ValueError("ssl_keyfile needs its certificate in ssl_certfile")
+    except OSError as e:
+        files = f"ssl_certfile={certfile} and ssl_keyfile={keyfile or '(not set)'}"
+        raise ValueError(f"cannot load {files} as PEM files: {describe_load_error(e)}") from None
+    return context
+
+
+def _reject_passphrase() -> NoReturn:
+    """Fail on an encrypted key. Without this callback, OpenSSL would prompt on the terminal."""
+    raise ValueError("ssl_keyfile is encrypted: decrypt it with `openssl pkey -in KEY -out NEW`")
 
 
 @dataclass(frozen=True, kw_only=True)

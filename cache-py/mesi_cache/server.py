@@ -11,8 +11,8 @@ from collections.abc import Sequence
 from contextlib import closing
 
 from mesi_cache import config
+from mesi_cache.api.member import Member, open_member
 from mesi_cache.node.lifecycle.resources import MemberResources
-from mesi_cache.node.member import Member, open_member
 from mesi_cache.storage.database.sqlite_store import SqliteFile
 from mesi_cache.vendor.nodekit.observability import logs
 from mesi_cache.vendor.nodekit.observability.health_log import HealthLog

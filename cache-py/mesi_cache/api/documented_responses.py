@@ -12,7 +12,7 @@ from typing import Any
 
 import msgspec
 
-from mesi_cache.api.cluster_responses import CachedLine
+from mesi_cache.node.cluster_responses import CachedLine
 from mesi_cache.vendor.nodekit.http import openapi
 
 

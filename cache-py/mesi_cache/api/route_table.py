@@ -1,8 +1,9 @@
 """The routes for clients and operators, with their descriptions for the OpenAPI document."""
 
-from mesi_cache.api import cluster_responses, responses, schemas
 from mesi_cache.api import documented_responses as documented
+from mesi_cache.api import responses, schemas
 from mesi_cache.api.routes import Handlers
+from mesi_cache.node import cluster_responses
 from mesi_cache.vendor.nodekit.http.routes import Route
 
 _COMMON_ERRORS = {

@@ -1,4 +1,4 @@
-"""The HTTP handlers, which decode a request and call the service. See also `route_table.py`.
+"""The HTTP handlers, which decode a request and call the node. See also `route_table.py`.
 
 Single-key handlers use a callback instead of a future, so that they respond in the same event loop
 iteration in which the result becomes known. A future would resume in the next iteration, behind any
@@ -17,10 +17,9 @@ from typing import Any, Literal, cast
 
 import msgspec
 
-from mesi_cache.api import compound, responses, schemas
+from mesi_cache.api import responses, schemas
 from mesi_cache.api.responses import batch_item, read_body, response_body, unavailable
 from mesi_cache.api.schemas import check_key, decode_json, queried_write_id
-from mesi_cache.api.service import Service
 from mesi_cache.clock import now_ms
 from mesi_cache.core.records import Delete, Operation, Write
 from mesi_cache.core.step import FORGOTTEN_REASON, Found, Response, Unavailable
@@ -34,8 +33,11 @@ from mesi_cache.core.stored_form import (
     wrap_bytes,
 )
 from mesi_cache.errors import ListingUnsupportedError
-from mesi_cache.explain import describe_response
 from mesi_cache.metrics import Metrics
+from mesi_cache.node import compound
+from mesi_cache.node.explain import describe_response
+from mesi_cache.node.node import NodeDriver
+from mesi_cache.transport.peers import PEER_JOIN, PEER_NAME
 from mesi_cache.vendor.nodekit.config.cluster_secret import SECRET_HEADER, ClusterSecret
 from mesi_cache.vendor.nodekit.http.errors import ApiError
 from mesi_cache.vendor.nodekit.http.json_body import convert_query
@@ -48,7 +50,6 @@ MAX_READ_BYTES = 4 << 20  # Size limit of a /mread response. The last value may 
 # Number of keys per chunk of a /mread. The first chunk is small, because the sizes of the values
 # are not known until they have been read.
 FIRST_READ_CHUNK, MAX_READ_CHUNK = 64, 256
-PEER_NAME, PEER_JOIN = "/peer/name", "/peer/join"
 _SIMPLE_READ = re.compile(r"/read\?key=([A-Za-z0-9._~:/@,-]{1,64})", re.ASCII)
 _read_many_decoder = msgspec.json.Decoder(schemas.ReadMany)
 _touch_decoder = msgspec.json.Decoder(schemas.Touch)
@@ -64,7 +65,7 @@ class Handlers:
     """The HTTP handlers of one node.
 
     Args:
-        service: The node.
+        node: The node.
         metrics: Receives request latencies.
         scheme: "http" or "https", used to complete member addresses.
         secret: The cluster secret, which is required for membership changes.
@@ -75,7 +76,7 @@ class Handlers:
 
     def __init__(
         self,
-        service: Service,
+        node: NodeDriver,
         metrics: Metrics,
         scheme: str,
         secret: ClusterSecret | None,
@@ -87,7 +88,7 @@ class Handlers:
         self._log = PacedLog(logging.getLogger(__name__), log_level)
         self._has_http_origin = has_http_origin
         self._offload_parsing = offload_parsing
-        self._service = service
+        self._node = node
         self._metrics = metrics
         self._scheme = scheme
         self._secret = secret
@@ -112,11 +113,11 @@ class Handlers:
     def read(self, request: Request) -> None:
         """Handle `GET /read`."""
         key, stored_key = self._parse_read_target(request.target)
-        hit = self._service.lookup(stored_key)
+        hit = self._node.lookup(stored_key)
         if hit is not None:
             request.respond(self._encode_response(key, None, hit))
         else:
-            self._service.begin(
+            self._node.begin(
                 stored_key,
                 None,
                 _ResponseWriter(request, key, None, self._metrics, self._encode_response),
@@ -132,7 +133,7 @@ class Handlers:
 
     def _encode_hit(self, key: str, stored_key: str) -> bytes | None:
         # This is the node's hottest path, so it avoids the dispatch in `_encode_response`.
-        hit = self._service.lookup(stored_key)
+        hit = self._node.lookup(stored_key)
         if hit is None or hit.value == UNREADABLE:
             return None
         if self._log.admit():
@@ -181,7 +182,7 @@ class Handlers:
             return self._apply_write(request, key, operation, idempotency_key)
         write_id = queried_write_id(request.target)
         writer = _ResponseWriter(request, key, operation, self._metrics, self._encode_response)
-        self._service.begin(self._to_stored_key(key), operation, writer, write_id)
+        self._node.begin(self._to_stored_key(key), operation, writer, write_id)
         return None
 
     async def _handle_large_write(
@@ -194,7 +195,7 @@ class Handlers:
         self, request: Request, key: str, operation: Operation, idempotency_key: str | None
     ) -> None:
         write_id = queried_write_id(request.target)
-        response = await self._service.change(
+        response = await self._node.change(
             self._to_stored_key(key), operation, idempotency_key, write_id
         )
         request.respond(self._encode_response(key, operation, response))
@@ -204,9 +205,7 @@ class Handlers:
         body = decode_json(request.body, _touch_decoder)
         key = check_key(body.key)
         write_id = queried_write_id(request.target)
-        response = await compound.touch(
-            self._service, self._to_stored_key(key), body.ttl_ms, write_id
-        )
+        response = await compound.touch(self._node, self._to_stored_key(key), body.ttl_ms, write_id)
         if isinstance(response, Unavailable):
             raise unavailable(response, key)
         if response.outcome.status == "absent":
@@ -220,7 +219,7 @@ class Handlers:
     async def read_bytes(self, request: Request) -> None:
         """Handle `GET /bytes`."""
         key, stored_key = self._parse_read_target(request.target)
-        response = self._service.lookup(stored_key) or await self._service.read(stored_key)
+        response = self._node.lookup(stored_key) or await self._node.read(stored_key)
         response_body(key, None, response)  # Raises the same errors as `GET /read`.
         content = unwrap_bytes(response.value) if isinstance(response, Found) else None
         if content is None:
@@ -232,7 +231,7 @@ class Handlers:
         query = convert_query(request.query(), schemas.WriteBytesQuery)
         key, operation = check_key(query.key), Write(wrap_bytes(request.body), query.ttl_ms or 0)
         idempotency_key = schemas.idempotency_key(request.headers)
-        response = await self._service.change(self._to_stored_key(key), operation, idempotency_key)
+        response = await self._node.change(self._to_stored_key(key), operation, idempotency_key)
         written = cast("responses.WriteResponse", response_body(key, operation, response))
         request.respond(msgspec.json.encode(responses.VersionResponse("ok", key, written.version)))
 
@@ -246,7 +245,7 @@ class Handlers:
         size, chunk_size = 0, FIRST_READ_CHUNK
         while len(results) < len(keys) and size < MAX_READ_BYTES:
             chunk = slice(len(results), len(results) + chunk_size)
-            reads = await self._service.read_many(stored_keys[chunk])
+            reads = await self._node.read_many(stored_keys[chunk])
             for key, response in zip(keys[chunk], reads, strict=True):
                 if size < MAX_READ_BYTES:
                     results.append(batch_item(key, None, response))
@@ -276,7 +275,7 @@ class Handlers:
     async def _apply_batch(
         self, request: Request, changes: Sequence[schemas.KeyOperation], field_format: str
     ) -> None:
-        writes = await self._service.change_many(
+        writes = await self._node.change_many(
             [
                 (self._to_stored_key(key, field_format.format(i)), operation)
                 for i, (key, operation) in enumerate(changes)
@@ -295,7 +294,7 @@ class Handlers:
         keys = _check_keys(body.keys)
         write_ids = schemas.item_write_ids(schemas.parse_write_id(body.write_id), len(keys))
         # No key is rejected here, because a client would conclude that its write had no effect.
-        cancels = await self._service.cancel_writes([shorten_key(key) for key in keys], write_ids)
+        cancels = await self._node.cancel_writes([shorten_key(key) for key in keys], write_ids)
         if cancels is None:
             raise ApiError(409, "Cannot cancel writes", detail="The cluster keeps no backups")
         results, failures = [], []
@@ -314,7 +313,7 @@ class Handlers:
         prefix = check_key(body.prefix, "prefix", MAX_PREFIX_BYTES)
         try:
             progress = await compound.clear_step(
-                self._service, prefix, body.cursor, queried_write_id(request.target)
+                self._node, prefix, body.cursor, queried_write_id(request.target)
             )
         except ListingUnsupportedError as e:
             raise ApiError(501, "Cannot list keys", detail=str(e)) from None
@@ -336,12 +335,12 @@ class Handlers:
             if parameter in ("most", "after")
         }
         params = convert_query(query, schemas.LinesQuery)
-        request.respond(await self._service.lines(params.most, params.after))
+        request.respond(await self._node.diagnostics.lines(params.most, params.after))
 
     async def directory(self, request: Request) -> None:
         """Handle `GET /directory`."""
         key, stored_key = self._parse_read_target(request.target)
-        entry = await self._service.directory(stored_key)
+        entry = await self._node.diagnostics.directory(stored_key)
         if isinstance(entry, Unavailable):
             raise unavailable(entry, key)
         request.respond(msgspec.json.encode(entry))
@@ -350,14 +349,14 @@ class Handlers:
         """Handle `GET /copies`."""
         params = convert_query(request.query(), schemas.CopiesQuery)
         request.respond(
-            msgspec.json.encode(await self._service.copies(params.search, params.after))
+            msgspec.json.encode(await self._node.cluster_view.copies(params.search, params.after))
         )
 
     # --- Membership ---
 
     def members(self, request: Request) -> None:
         """Handle `GET /members`."""
-        request.respond(msgspec.json.encode(self._service.members()))
+        request.respond(msgspec.json.encode(self._node.membership.describe()))
 
     async def join(self, request: Request) -> None:
         """Handle `POST /admin/join`."""
@@ -377,21 +376,19 @@ class Handlers:
             f"{self._scheme}://{address}" if ":" in address and "://" not in address else address
             for address in (part.strip().rstrip("/") for part in addr.split(","))
         )
-        status, body = await self._service.change_members(kind, urls, lost=lost)
+        status, body = await self._node.membership.request_change(kind, urls, lost=lost)
         request.respond(msgspec.json.encode(body), status)
 
     def peer_name(self, request: Request) -> None:
         """Return this node's member name and store to the coordinator that is admitting it."""
         check_secret(request, self._secret)
-        request.respond(
-            msgspec.json.encode({"name": self._service.name, "store": self._service.store})
-        )
+        request.respond(msgspec.json.encode({"name": self._node.name, "store": self._node.store}))
 
     async def peer_join(self, request: Request) -> None:
         """Handle the join request of a node that was started with `--join`."""
         check_secret(request, self._secret)
         addr = decode_json(request.body, _join_decoder).addr
-        status, body = await self._service.change_members("join", addr, lost=False)
+        status, body = await self._node.membership.request_change("join", addr, lost=False)
         request.respond(msgspec.json.encode(body), status)
 
     def peer_routes(self) -> tuple[Route, ...]:
@@ -417,7 +414,7 @@ def _check_keys(keys: list[str]) -> list[str]:
 
 
 class _ResponseWriter:
-    """A `service.Listener` that records the latency and sends the result as the HTTP response."""
+    """A `Listener` that records the latency and sends the result as the HTTP response."""
 
     __slots__ = ("_encode", "_key", "_metrics", "_operation", "_request", "_started_ms")
 

@@ -51,7 +51,7 @@ BATCH_BYTES = 1 << 19  # Half of a node's default --max_body_bytes.
 RETRY_S = 0.1
 CANCEL_WINDOW_S = 300.0  # Half of the time for which the nodes remember a session's latest write.
 CLEAR_STEP_TIMEOUT_S = 5.0  # A node responds to one `/clear` request within this time.
-# A node starts deletes for up to a second after its `/clear` was canceled (`api/compound.py`), and
+# A node starts deletes for up to a second after its `/clear` was canceled (`node/compound.py`), and
 # a failover can delay them by another three.
 CLEAR_DRAIN_S = 4.0
 _NO_NODE_RESPONDS = Row(definite=True, reason="no node is responding")

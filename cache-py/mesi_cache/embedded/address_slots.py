@@ -17,6 +17,7 @@ from contextlib import closing, suppress
 
 import aiohttp
 
+from mesi_cache.api.member import Member, SlotInUseError, bind, open_member
 from mesi_cache.api.routes import check_secret
 from mesi_cache.config import Config, ConfigError
 from mesi_cache.embedded.address_list import (
@@ -29,7 +30,6 @@ from mesi_cache.embedded.background_start import HostedMember
 from mesi_cache.embedded.fork_guard import close_resources, delaying_forks, open_resources
 from mesi_cache.embedded.slot_check import SlotCheck
 from mesi_cache.node.lifecycle.resources import MemberResources
-from mesi_cache.node.member import Member, SlotInUseError, bind, open_member
 from mesi_cache.transport.peers import LINK_PATH, LINK_SERVICE
 from mesi_cache.vendor.nodekit.config.tls import TlsContexts
 from mesi_cache.vendor.nodekit.http.request import Request
@@ -212,7 +212,7 @@ class StandIns:
             if is_change_in_progress:
                 return
             if url in member_urls:
-                await self._member.node.change_members("leave", url, lost=False)
+                await self._member.node.membership.request_change("leave", url, lost=False)
             else:  # It has handed over its keys.
                 await self._release(stand_in)
                 await run_in_thread(archive_data_dir, slot)
@@ -283,7 +283,7 @@ def _member_urls(member: Member) -> tuple[set[str], bool]:
     """Return the URLs of current and leaving members, and whether a change is in progress."""
     if member.node is None:
         return set(), False
-    description = member.node.members()
+    description = member.node.membership.describe()
     change = description.change
     urls = {entry.url for entry in description.members}
     return urls.union(change.leaving if change else ()), change is not None

@@ -4,8 +4,8 @@ import asyncio
 import logging
 from collections.abc import Callable
 
+from mesi_cache.api.member import Member
 from mesi_cache.config import ConfigError
-from mesi_cache.node.member import Member
 from mesi_cache.vendor.nodekit.system.tasks import halting
 
 log = logging.getLogger(__name__)

@@ -18,6 +18,7 @@ from functools import partial
 from pathlib import Path
 from typing import Any
 
+from mesi_cache.api.member import Member, SlotInUseError
 from mesi_cache.config import Config, ConfigError
 from mesi_cache.core.step import Unavailable
 from mesi_cache.embedded.address_slots import StandIns, claim_slot
@@ -26,9 +27,8 @@ from mesi_cache.embedded.fork_guard import close_resources
 from mesi_cache.embedded.host_loop import HostLoop
 from mesi_cache.embedded.slot_check import SlotCheck
 from mesi_cache.errors import CacheUnavailable, NotRunning
-from mesi_cache.node import NodeDriver
 from mesi_cache.node.lifecycle.resources import MemberResources
-from mesi_cache.node.member import Member, SlotInUseError
+from mesi_cache.node.node import NodeDriver
 from mesi_cache.storage.integrity.damage import LostFileError
 from mesi_cache.vendor.nodekit.client.runtime import forking
 from mesi_cache.vendor.nodekit.client.runtime.stalls import ResponseTimeout

@@ -7,7 +7,6 @@ from threading import get_ident
 from typing import Any
 
 from mesi_cache import clock
-from mesi_cache.api import compound
 from mesi_cache.client.operations import CacheOperations, ReadResponse, WriteResponse
 from mesi_cache.client.serializers import LocalValueCodec, Serializer
 from mesi_cache.core.cache.slots import next_use
@@ -16,7 +15,8 @@ from mesi_cache.core.step import ClearProgress, Found, Unavailable
 from mesi_cache.core.stored_form import UNSAFE_KEY_REASON, is_safe_path
 from mesi_cache.embedded.lifecycle import EmbeddedMember
 from mesi_cache.errors import CacheUnavailable, NotRunning, UnsafeKeyError, ValueTooLarge
-from mesi_cache.node import NodeDriver
+from mesi_cache.node import compound
+from mesi_cache.node.node import NodeDriver
 from mesi_cache.vendor.nodekit.client.runtime.blocking import run
 
 CLEAR_TIMEOUT_S = 4.0  # How long `clear` waits for a member that is starting or failing over.

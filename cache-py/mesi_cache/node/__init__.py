@@ -2,9 +2,9 @@
 
 Read the modules in this order:
 
-    member.py            The order of a start, the socket and the HTTP server.
     node.py              Connects the parts below, and handles the events of the peer connections.
     client_calls.py      Starts reads and writes.
+    compound.py          Builds `touch` and `clear` from them.
     executor.py          Executes the core's effects, with the safety checks of production.
     commit_queue.py      Holds what reveals a write until the log is durable.
     lifecycle/           Decides whether the data directory may be used.
@@ -23,8 +23,7 @@ Read the modules in this order:
     diagnostics.py       Serves `/status`, `/metrics`, `/lines` and `/directory`.
     cluster_view.py      Collects the dashboard's data.
     transition_log.py    Logs the transitions of lines.
+    explain.py           Puts requests, transitions and messages into words.
+
+`results.py` and `cluster_responses.py` have the types that these modules return.
 """
-
-from mesi_cache.node.node import NodeDriver
-
-__all__ = ["NodeDriver"]

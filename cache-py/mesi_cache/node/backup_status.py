@@ -5,10 +5,10 @@
 
 from collections.abc import Collection
 
-from mesi_cache.api.cluster_responses import Backups, ClusterState, Member, MemberState
 from mesi_cache.core.machine import Machine
 from mesi_cache.core.replication.controller import NO_MAJORITY
 from mesi_cache.core.replication.view import COPIES, MIN_MEMBERS
+from mesi_cache.node.cluster_responses import Backups, ClusterState, Member, MemberState
 
 STARTUP_COPY_WAIT_MS = 5_000
 _ALL_KEYS_SERVED = "the other members serve all keys"

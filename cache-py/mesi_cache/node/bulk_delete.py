@@ -16,10 +16,10 @@ would free no storage.
 import asyncio
 from collections import defaultdict
 
-from mesi_cache.api.service import BulkDeletion, KeyPage
 from mesi_cache.core.machine import Machine
 from mesi_cache.node.executor import StepExecutor
 from mesi_cache.node.queries import Queries
+from mesi_cache.node.results import BulkDeletion, KeyPage
 from mesi_cache.storage.main_memory import MainMemory
 from mesi_cache.transport.wire import DeleteRequest, DeleteResponse
 

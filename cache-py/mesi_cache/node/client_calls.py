@@ -4,7 +4,6 @@ import asyncio
 from collections.abc import Callable, Sequence
 from itertools import repeat
 
-from mesi_cache.api.service import Listener
 from mesi_cache.clock import now_ms
 from mesi_cache.core.cache.table import MESI_LETTER
 from mesi_cache.core.directory.idempotency import FULL, REUSED
@@ -21,6 +20,7 @@ from mesi_cache.core.step import Found, Missing, Response, Step, Unavailable, Wr
 from mesi_cache.metrics import Metrics
 from mesi_cache.node.conflicts import Conflicts
 from mesi_cache.node.executor import STOPPING, StepExecutor
+from mesi_cache.node.results import Listener
 from mesi_cache.storage.directory.disk_reserve import DISK_FULL
 from mesi_cache.storage.main_memory import MainMemory
 from mesi_cache.storage.store import RESERVED_PREFIX

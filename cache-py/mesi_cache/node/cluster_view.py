@@ -19,13 +19,13 @@ from heapq import nsmallest
 
 from msgspec.structs import asdict, replace
 
-from mesi_cache.api.cluster_responses import CopiesResponse, KeyCopies, MembersResponse
 from mesi_cache.clock import now_ms
 from mesi_cache.core.cache.table import MESI_LETTER
 from mesi_cache.core.machine import Machine
 from mesi_cache.core.step import Transition
-from mesi_cache.explain import mesi_letter
 from mesi_cache.metrics import Metrics
+from mesi_cache.node.cluster_responses import CopiesResponse, KeyCopies, MembersResponse
+from mesi_cache.node.explain import mesi_letter
 from mesi_cache.node.queries import Queries
 from mesi_cache.storage.store import RESERVED_PREFIX
 from mesi_cache.transport.peers import Peers

@@ -5,8 +5,6 @@ from itertools import islice
 
 import msgspec
 
-from mesi_cache import __version__
-from mesi_cache.api.cluster_responses import CachedLine, DirectoryResponse, Status, Transaction
 from mesi_cache.clock import now_ms
 from mesi_cache.config import Config
 from mesi_cache.core.cache.slots import SORT_CHUNK_SIZE
@@ -17,8 +15,10 @@ from mesi_cache.core.membership.members import first_url
 from mesi_cache.core.records import Record, is_expired
 from mesi_cache.core.sequence import counter_of, epoch_of
 from mesi_cache.core.step import Unavailable
+from mesi_cache.core.version import __version__
 from mesi_cache.metrics import Metrics
 from mesi_cache.node.backup_status import BackupStatus
+from mesi_cache.node.cluster_responses import CachedLine, DirectoryResponse, Status, Transaction
 from mesi_cache.node.queries import Queries
 from mesi_cache.storage.main_memory import MainMemory
 from mesi_cache.storage.store import StoreUnavailableError

@@ -25,7 +25,6 @@ from typing import TYPE_CHECKING, Concatenate
 
 from msgspec.structs import replace
 
-from mesi_cache.api.service import Listener
 from mesi_cache.clock import now_ms
 from mesi_cache.config import Config
 from mesi_cache.core.directory.outcomes import AppliedRow
@@ -35,6 +34,7 @@ from mesi_cache.core.step import Found, Response, Step, Transition, Unavailable
 from mesi_cache.metrics import Metrics
 from mesi_cache.node.cluster_view import ClusterView
 from mesi_cache.node.commit_queue import CommitQueue
+from mesi_cache.node.results import Listener
 from mesi_cache.node.transition_log import TransitionLogger
 from mesi_cache.storage.integrity.damage import describe_remedy, fresh_start
 from mesi_cache.storage.main_memory import MainMemory

@@ -14,12 +14,12 @@ import asyncio
 from collections.abc import Sequence
 from contextlib import suppress
 
-from mesi_cache.api.service import KeyPage
 from mesi_cache.clock import now_ms
 from mesi_cache.core.machine import Machine
 from mesi_cache.core.step import Unavailable
 from mesi_cache.node.executor import StepExecutor
 from mesi_cache.node.queries import Queries
+from mesi_cache.node.results import KeyPage
 from mesi_cache.storage.main_memory import MainMemory
 from mesi_cache.storage.store import StoreUnavailableError
 from mesi_cache.transport.peers import Peers

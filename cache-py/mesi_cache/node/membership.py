@@ -20,14 +20,6 @@ import aiohttp
 import msgspec
 from msgspec.structs import replace
 
-from mesi_cache.api import cluster_responses
-from mesi_cache.api.cluster_responses import (
-    Member,
-    MembershipChange,
-    MembershipResult,
-    MembersResponse,
-)
-from mesi_cache.api.routes import PEER_JOIN, PEER_NAME
 from mesi_cache.clock import now_ms
 from mesi_cache.config import Config
 from mesi_cache.core.machine import Machine
@@ -41,7 +33,14 @@ from mesi_cache.core.messages import (
     RecordResponse,
 )
 from mesi_cache.core.step import Step
+from mesi_cache.node import cluster_responses
 from mesi_cache.node.backup_status import BackupStatus
+from mesi_cache.node.cluster_responses import (
+    Member,
+    MembershipChange,
+    MembershipResult,
+    MembersResponse,
+)
 from mesi_cache.node.conflicts import Conflicts
 from mesi_cache.node.executor import StepExecutor
 from mesi_cache.node.exports import Exports
@@ -53,7 +52,14 @@ from mesi_cache.storage.integrity.damage import fresh_start
 from mesi_cache.storage.main_memory import MainMemory
 from mesi_cache.storage.store import KeySelector, StoreUnavailableError
 from mesi_cache.storage.store_factory import describe_store
-from mesi_cache.transport.peers import LINK_PATH, LINK_SERVICE, PeerHello, Peers
+from mesi_cache.transport.peers import (
+    LINK_PATH,
+    LINK_SERVICE,
+    PEER_JOIN,
+    PEER_NAME,
+    PeerHello,
+    Peers,
+)
 from mesi_cache.transport.wire import (
     MembershipRequest,
     MembershipResponse,

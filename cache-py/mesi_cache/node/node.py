@@ -14,7 +14,6 @@ from urllib.parse import urlsplit
 import msgspec
 from msgspec.structs import replace
 
-from mesi_cache.api.service import KeyPage
 from mesi_cache.clock import now_ms
 from mesi_cache.config import Config
 from mesi_cache.core.machine import Machine
@@ -49,12 +48,13 @@ from mesi_cache.node.lifecycle.resources import MemberResources
 from mesi_cache.node.membership import MembershipChanges
 from mesi_cache.node.near_sessions import NearSessions
 from mesi_cache.node.queries import Queries
+from mesi_cache.node.results import KeyPage
 from mesi_cache.node.transition_log import TransitionLogger
 from mesi_cache.storage.integrity.damage import LostFileError, describe_unaccepted_loss
 from mesi_cache.storage.integrity.scan import scan_forever, watch_files
 from mesi_cache.storage.main_memory import MainMemory
 from mesi_cache.storage.store_factory import describe_store, store_kind
-from mesi_cache.transport.peers import PeerHello, Peers
+from mesi_cache.transport.peers import PeerCallbacks, PeerHello, Peers
 from mesi_cache.transport.wire import (
     Activity,
     NewEpoch,
@@ -85,8 +85,7 @@ ISOLATION_SHARE = 0.6  # The part of a member lease after which an isolated node
 class NodeDriver(ClientCalls):
     """One member's runtime.
 
-    The HTTP handlers know it as `api.service.Service`, and `Peers` calls its peer callbacks. The
-    constructor connects the parts, and `start` sets them running.
+    The constructor connects the parts, and `start` sets them running.
 
     Attributes:
         name: This member's name.
@@ -95,6 +94,9 @@ class NodeDriver(ClientCalls):
         membership: The work of joining and leaving.
         guard: The facts of the open data directory.
         near_sessions: The sessions of the clients' near caches.
+        diagnostics: The descriptions of this node's lines and of directory entries.
+        cluster_view: The descriptions of all nodes' lines.
+        bulk_deleter: The shortcut of `clear` for keys that are not cached.
     """
 
     def __init__(
@@ -136,12 +138,23 @@ class NodeDriver(ClientCalls):
             hosted_by=hosted_by,
             store=store_kind(config),
         )
+        callbacks = PeerCallbacks(
+            on_batch=self.on_batch,
+            on_up=self.on_up,
+            on_down=self.on_down,
+            on_unreachable=self.on_unreachable,
+            on_reachable=self.on_reachable,
+            on_moved=lambda name, url: self.membership.on_moved(name, url),
+            on_conflict=self.on_conflict,
+            on_cluster_mismatch=self.on_cluster_mismatch,
+        )
         peers = self.peers = Peers(
             hello,
-            self,
+            callbacks,
             config.cluster_secret,
             client_ssl,
             known_peers=memory.members_file.state.known_peers,
+            epochs=machine.epochs,
             slow_motion=config.classroom,
             tokens=tokens,
             clock=memory.clock,
@@ -156,7 +169,7 @@ class NodeDriver(ClientCalls):
         )
         conflicts = Conflicts()
         queries = self._queries = Queries(me, peers, executor.halt)
-        self.membership = MembershipChanges(
+        self.membership: MembershipChanges = MembershipChanges(
             config, machine, memory, executor, conflicts, peers, queries
         )
         super().__init__(
@@ -169,13 +182,13 @@ class NodeDriver(ClientCalls):
         )
         self._events = events
         self._batches: list[tuple[PeerHello, Sequence[WireMessage]]] = []  # For the next step.
-        self._diagnostics = Diagnostics(config, machine, memory, node_metrics, queries)
+        self.diagnostics = Diagnostics(config, machine, memory, node_metrics, queries)
         self._started_ms = now_ms()
         self._backup_status = BackupStatus(machine)
         self.near_sessions = NearSessions(
             machine, memory, executor, lambda: self._rejection_reason(0)
         )
-        self._cluster_view = ClusterView(
+        self.cluster_view = ClusterView(
             config.node_id,
             machine,
             node_metrics,
@@ -188,19 +201,13 @@ class NodeDriver(ClientCalls):
         self._failover = Failover(machine, memory, executor, peers)
         self._disk_monitor = DiskMonitor(machine, memory, executor, self._failover)
         self.guard = DirectoryGuard(resources, machine, memory, executor, peers, conflicts)
-        # The handlers' methods that a component implements by itself.
         self._key_listing = KeyListing(machine, memory, executor, peers, queries)
-        self.delete_uncached = BulkDeleter(machine, memory, executor, queries).delete_uncached
-        self.lines = self._diagnostics.lines
-        self.directory = self._diagnostics.directory
-        self.copies = self._cluster_view.copies
-        self.members = self.membership.describe
-        self.change_members = self.membership.request_change
+        self.bulk_deleter = BulkDeleter(machine, memory, executor, queries)
 
     def start(self) -> None:
         """Start the background tasks and connect to the other members."""
         machine, memory, executor = self.machine, self._memory, self._executor
-        executor.start(self.membership, self._failover, self._cluster_view)
+        executor.start(self.membership, self._failover, self.cluster_view)
         self.membership.start()
         if memory.epoch_file.lease_wait_ms:
             executor.tasks.spawn(self._wait_for_leases())
@@ -238,7 +245,7 @@ class NodeDriver(ClientCalls):
 
     def metrics_json(self) -> dict[str, object]:
         """Return the body of `GET /metrics`."""
-        return self._diagnostics.metrics_json(self.peers) | {
+        return self.diagnostics.metrics_json(self.peers) | {
             "disk_slow": int(self._disk_monitor.report.is_slow),
             "disk_full": int(self._memory.log.is_full),
             "disk_damaged": int(bool(self._memory.damage) or self.machine.replication.is_damaged),
@@ -252,7 +259,7 @@ class NodeDriver(ClientCalls):
     def status(self) -> dict[str, object]:
         """Return the body of `GET /status`."""
         is_ready = self.not_ready_reason() is None
-        status = self._diagnostics.status(
+        status = self.diagnostics.status(
             self.peers.connected, self._lifecycle.status(), ready=is_ready
         )
         return dict(msgspec.to_builtins(status))  # `CacheNode.status` returns a dictionary.
@@ -354,9 +361,9 @@ class NodeDriver(ClientCalls):
             case StartRecord():
                 self.guard.start_records.on_record(hello.name, message)
             case Watch():
-                self._cluster_view.on_watch(hello.name)
+                self.cluster_view.on_watch(hello.name)
             case Activity():
-                self._cluster_view.on_activity(hello.name, message)
+                self.cluster_view.on_activity(hello.name, message)
             case MemberList(members):
                 self.membership.on_member_list(hello, members)
                 self.machine.receive(step, hello.name, hello.epoch, message)
@@ -410,10 +417,6 @@ class NodeDriver(ClientCalls):
     def on_conflict(self, reason: str) -> None:
         """Stop serving while `reason` is reported, because local keys may have a second home."""
         self.conflicts.report(reason + self._lifecycle.fresh_start)
-
-    def latest_epoch(self, name: str) -> int:
-        """Return the latest known epoch of a member, or 0."""
-        return self.machine.epochs.get(name, 0)
 
     def on_cluster_mismatch(self, url: str) -> None:
         """Handle a node that was started with a different member list.

@@ -3,10 +3,10 @@
 import logging
 from collections.abc import Callable
 
-from mesi_cache import explain
 from mesi_cache.core.log_labels import redact_long_key
 from mesi_cache.core.messages import Message
 from mesi_cache.core.step import Transition
+from mesi_cache.node import explain
 from mesi_cache.vendor.nodekit.observability.explain import Explainer
 from mesi_cache.vendor.nodekit.observability.logs import PacedLog
 

@@ -4,7 +4,7 @@ from collections.abc import Callable
 from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 
-from mesi_cache.config import Config
+from mesi_cache.config import Config, split_tls_files
 from mesi_cache.storage.database.file_store import SqliteStore
 from mesi_cache.storage.database.sqlite_store import SqliteFile
 from mesi_cache.storage.origin.origin_address import namespace
@@ -12,7 +12,6 @@ from mesi_cache.storage.origin.origin_store import OriginStore
 from mesi_cache.storage.origin.origins import HttpOrigin
 from mesi_cache.storage.origin.redis_origin import RedisOrigin
 from mesi_cache.storage.store import MemoryStore, Store, TimeSource
-from mesi_cache.store_url import split_tls_files
 
 
 def database_path(config: Config) -> Path | None:

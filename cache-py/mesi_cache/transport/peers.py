@@ -8,9 +8,9 @@ in `--peers`.
 import asyncio
 import ssl
 from collections import Counter
-from collections.abc import Collection, Mapping, Sequence
+from collections.abc import Callable, Collection, Mapping, Sequence
 from enum import StrEnum
-from typing import TYPE_CHECKING
+from typing import NamedTuple
 
 import msgspec
 
@@ -25,11 +25,9 @@ from mesi_cache.vendor.nodekit.peers.connections import PeerLinks
 from mesi_cache.vendor.nodekit.peers.handshake import Cause, LinkFailure
 from mesi_cache.vendor.nodekit.peers.link import Link
 
-if TYPE_CHECKING:
-    from mesi_cache.node.node import NodeDriver
-
 LINK_SERVICE = "mesi-cache"
 LINK_PATH = "/peer/link"
+PEER_NAME, PEER_JOIN = "/peer/name", "/peer/join"  # The HTTP routes through which a node joins.
 PROTOCOL_VERSIONS = (6, 6)  # The oldest and the newest supported version of the peer protocol.
 _REPLICATION_MESSAGES = (ReplicationMessage, Relay, StartRecord)  # They have their own metric.
 
@@ -68,17 +66,34 @@ class PeerHello(msgspec.Struct):
     store: str = ""  # The kind of `--store`.
 
 
+class PeerCallbacks(NamedTuple):
+    """The functions to which `Peers` reports events."""
+
+    on_batch: Callable[[PeerHello, Sequence[WireMessage]], None]
+    on_up: Callable[[PeerHello], None]
+    on_down: Callable[[str], None]  # A member's name.
+    on_unreachable: Callable[[str, str], None]  # A member's name, and the reason.
+    on_reachable: Callable[[str], None]  # A member's name.
+    on_moved: Callable[[str, str], None]  # A member's name, and its new URL.
+    on_conflict: Callable[[str], None]  # Why this node's keys may have a second home.
+    on_cluster_mismatch: Callable[[str], None]  # The URL of a node with another member list.
+
+
 class Peers:
-    """All peer connections of one node, addressed by member name."""
+    """All peer connections of one node, addressed by member name.
+
+    `epochs` has the latest known epoch of each member. The core updates it.
+    """
 
     def __init__(
         self,
         me: PeerHello,
-        listener: NodeDriver,
+        callbacks: PeerCallbacks,
         secret: ClusterSecret | None,
         client_ssl: ssl.SSLContext | None,
         *,
         known_peers: Mapping[str, int],
+        epochs: Mapping[str, int],
         slow_motion: bool,
         tokens: Tokens | None,
         clock: ClusterClock,
@@ -99,7 +114,7 @@ class Peers:
             message_type=WireMessage,
             key_of=lambda hello: hello.name,
             admit=lambda hello, _: self._rejection_reason(hello),
-            on_batch=lambda link, messages: listener.on_batch(link.hello, messages),
+            on_batch=lambda link, messages: callbacks.on_batch(link.hello, messages),
             on_up=self._on_up,
             on_down=self._on_down,
             rejections=Rejection,
@@ -114,7 +129,8 @@ class Peers:
             cluster_clock=clock,
             lifecycle=lifecycle,
         )
-        self._listener = listener
+        self._callbacks = callbacks
+        self._epochs = epochs
         self._proxied: Mapping[str, str] = {}
         self._hints: Sequence[str] = ()  # URLs at which to look for members that have moved.
         self._untried: set[str] = set()
@@ -230,7 +246,7 @@ class Peers:
         if not self.me.cluster and hello.cluster:
             return None  # This node is joining, so it accepts any cluster.
         if hello.cluster and hello.cluster != self.me.cluster:
-            self._listener.on_cluster_mismatch(hello.url)
+            self._callbacks.on_cluster_mismatch(hello.url)
             return (
                 f"{hello.url} {Rejection.OTHER_CLUSTER} ({self.me.url}) stored at its first start. "
                 "The stored member list applies, so an additional node needs --join"
@@ -250,9 +266,7 @@ class Peers:
             )
         address = self.addresses[hello.name]
         if hello.name in self._proxied or hello.url == address:
-            latest_epoch = max(
-                self.known_peers.get(hello.name, 0), self._listener.latest_epoch(hello.name)
-            )
+            latest_epoch = max(self.known_peers.get(hello.name, 0), self._epochs.get(hello.name, 0))
             return (
                 f"{hello.node_id} {Rejection.CLOCK_BEHIND}" if hello.epoch < latest_epoch else None
             )
@@ -263,7 +277,7 @@ class Peers:
 
     def _record_move(self, name: str, url: str) -> None:
         self.addresses[name] = url
-        self._listener.membership.on_moved(name, url)
+        self._callbacks.on_moved(name, url)
         asyncio.get_running_loop().call_soon(self._dial)  # Redial after the handshake.
 
     # --- Connection callbacks ---
@@ -274,40 +288,40 @@ class Peers:
         if not link.is_outgoing:
             # An incoming connection shows that the peer is running.
             if self._unreachable.pop(name, None) is not None:
-                self._listener.on_reachable(name)
+                self._callbacks.on_reachable(name)
             return
         self._mark_tried(name)
         self._unreachable.pop(name, None)
         self.connection_counts[name] += 1
         # The epoch may have changed while the handshake was in progress.
         link.send(NewEpoch(self.me.epoch))
-        self._listener.on_up(link.hello)
+        self._callbacks.on_up(link.hello)
 
     def _on_down(self, link: PeerLink) -> None:
         if link.is_outgoing:
-            self._listener.on_down(link.key)
+            self._callbacks.on_down(link.key)
 
     def _on_rejected(self, name: str, failure: LinkFailure) -> None:
         url = self._rejecting_urls[name] = self.links.current_urls[name]
         if failure.cause is Rejection.OTHER_STORE:
             self._store_mismatches[name] = failure.text
         elif failure.cause is Rejection.DUPLICATE:
-            self._listener.on_conflict(f"{failure.text}: this is a copy of its data")
+            self._callbacks.on_conflict(f"{failure.text}: this is a copy of its data")
         elif failure.cause is Rejection.OTHER_CLUSTER:
-            self._listener.on_cluster_mismatch(url)
+            self._callbacks.on_cluster_mismatch(url)
         elif (
             failure.cause is Rejection.CLOCK_BEHIND
             and failure.is_from_peer
             and name not in self.known_peers
         ):
-            self._listener.on_conflict(failure.text)
+            self._callbacks.on_conflict(failure.text)
 
     def _on_connect_failed(self, name: str, failure: LinkFailure) -> None:
         self._mark_tried(name)
         if self._unreachable.get(name) != failure:
             self._unreachable[name] = failure
             description = f"no connection to {self.addresses.get(name, name)} ({failure.text})"
-            self._listener.on_unreachable(name, description)
+            self._callbacks.on_unreachable(name, description)
 
     def _mark_tried(self, name: str) -> None:
         self._untried.discard(name)

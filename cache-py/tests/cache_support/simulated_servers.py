@@ -29,9 +29,9 @@ import aiohttp
 from cache_support.simulated_disks import Host, WorkerLoop, simulated_disks
 from cache_support.simulated_workers import FakeListener
 from mesi_cache import CacheClient, config, server
+from mesi_cache.api import member
 from mesi_cache.client import near_cache, reader, write_ids
 from mesi_cache.core.placement import Placement
-from mesi_cache.node import member
 from mesi_cache.vendor.nodekit.http import health
 from testkit.sim.machines import MAX_CONNECTIONS, simulated_system
 from testkit.sim.virtual_loop import run_virtually

@@ -21,13 +21,13 @@ from typing import Any
 import pytest
 
 from mesi_cache import CacheNode, clock
+from mesi_cache.api import member
+from mesi_cache.api.member import PortInUseError
 from mesi_cache.client import operations
 from mesi_cache.client.memoize import computations
 from mesi_cache.config import Address, Config
 from mesi_cache.embedded import address_slots, cache_node, lifecycle
-from mesi_cache.node import member
 from mesi_cache.node.lifecycle.resources import MemberResources
-from mesi_cache.node.member import PortInUseError
 from mesi_cache.storage.directory import epoch_file, members_file
 from mesi_cache.storage.records import transfer
 from mesi_cache.vendor.nodekit.lifecycle import lifecycle as directory_lifecycle

@@ -14,10 +14,10 @@ import pytest
 
 from cache_support.simulated_workers import Worker, Workers, nodes, until
 from mesi_cache import CacheNode, CacheUnavailable, ConfigError
-from mesi_cache.api.cluster_responses import MembersResponse
+from mesi_cache.api.member import Member
 from mesi_cache.embedded import address_slots
 from mesi_cache.embedded.lifecycle import SINGLE_SLOT_TIMEOUT_S
-from mesi_cache.node.member import Member
+from mesi_cache.node.cluster_responses import MembersResponse
 from testkit.sim.streams import StreamLoop
 
 pytestmark = pytest.mark.full

@@ -8,7 +8,7 @@ import pytest
 
 from cache_support.simulated_workers import Workers
 from mesi_cache import CacheNode, ConfigError
-from mesi_cache.node.member import Member
+from mesi_cache.api.member import Member
 from testkit.sim.streams import StreamLoop
 
 KEYS = [f"k{number}" for number in range(12)]  # Enough keys to cover every home.

@@ -84,8 +84,8 @@ def test_order_survives_a_handover(workers: Workers, tmp_path: Path) -> None:
         old, recent = keys("page", 40), keys("cart", 10)
         await write(stays, [*old, *recent])
         node = stays.cache._member.require_node()
-        await stays.call(node.change_members("leave", leaves.cache.url, lost=False))
-        await until(lambda: node.members().version == 3, "the handover is complete")
+        await stays.call(node.membership.request_change("leave", leaves.cache.url, lost=False))
+        await until(lambda: node.membership.describe().version == 3, "the handover is complete")
         await write(stays, keys("new", 30))
         assert await present(stays, [*old[:15], *old[-5:], *recent]) == [*old[-5:], *recent]
 

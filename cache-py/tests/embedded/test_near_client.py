@@ -10,9 +10,9 @@ import pytest
 
 from cache_support.embedded_nodes import nodes
 from mesi_cache import CacheClient, PickleSerializer, blocking
+from mesi_cache.api import member
 from mesi_cache.client import near_cache
 from mesi_cache.core.near.messages import PROTOCOL
-from mesi_cache.node import member
 from testkit.cluster import until
 
 pytestmark = pytest.mark.cluster

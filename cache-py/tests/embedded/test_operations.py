@@ -108,7 +108,7 @@ async def test_single_key_operations(pair: Pair) -> None:
 
 async def test_long_keys_and_clearing(pair: Pair, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("mesi_cache.node.key_listing.PAGE_SIZE", 7)
-    monkeypatch.setattr("mesi_cache.api.compound.CLEAR_STEP_S", 0)
+    monkeypatch.setattr("mesi_cache.node.compound.CLEAR_STEP_S", 0)
     cache = await pair.open()
     long_keys = [f"a:{'é' * 5000}{suffix}" for suffix in "xy"]
     values = {key: key[-1] for key in (*long_keys, *(f"a:{n}" for n in range(40)), "a", "a;", "b")}

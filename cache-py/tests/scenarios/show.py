@@ -7,7 +7,7 @@ from typing import Any
 
 import msgspec
 
-from mesi_cache import explain
+from mesi_cache.node import explain
 from testkit.sim.loading import load
 from testkit.visualize import Identity, Message, Recording, Row, observer
 

@@ -58,17 +58,15 @@ def test_frames_share_a_step_only_on_a_busy_node(tmp_path, call_count, step_coun
             on_batch(driver, hello, frame)
 
     async def program(cache, keys):
-        with (
-            mock.patch.object(NodeDriver, "on_batch", surround_confirmations),
-            spy(NodeDriver, "_dispatch") as dispatch,
-        ):
+        with spy(NodeDriver, "_dispatch") as dispatch:
             await asyncio.gather(*map(cache.incr, keys[:call_count]))
         steps, frames = zip(*(call.args[1::2] for call in dispatch.call_args_list), strict=True)
         start = next(index for index, frame in enumerate(frames) if frame is first)
         assert frames[start + 2] is last
         assert len({*steps[start : start + 3]}) == step_count
 
-    run_with_home(tmp_path, program)
+    with mock.patch.object(NodeDriver, "on_batch", surround_confirmations):
+        run_with_home(tmp_path, program)
 
 
 def test_step_has_a_limited_number_of_calls(tmp_path, monkeypatch):

@@ -7,8 +7,8 @@ import pytest
 
 from cache_support.simulated_servers import simulate
 from mesi_cache import CacheUnavailable, ValueTooLarge
-from mesi_cache.api import compound
 from mesi_cache.core.directory import write_sessions
+from mesi_cache.node import compound
 from mesi_cache.vendor.nodekit.client import unresolved
 
 pytestmark = pytest.mark.sim

@@ -23,11 +23,11 @@ import aiohttp
 import msgspec
 from yarl import URL
 
+from mesi_cache.config import create_tls_context
 from mesi_cache.core.records import compact
 from mesi_cache.core.stored_form import MAX_VALUE_BYTES, UNREADABLE, is_safe_path, wrap_bytes
 from mesi_cache.errors import ListingUnsupportedError
 from mesi_cache.storage.store import StoreUnavailableError
-from mesi_cache.store_url import create_tls_context
 from mesi_cache.vendor.nodekit.peers.resolver import LazySession
 
 TIMEOUT_S = 2.0

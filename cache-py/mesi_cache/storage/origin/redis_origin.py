@@ -49,7 +49,7 @@ class RedisOrigin:
     ) -> None:
         """Create the client, and check the kind of server. This blocks on the network.
 
-        `url` and `tls_files` come from `store_url.py`, which has validated them.
+        `url` and `tls_files` come from `config.py`, which has validated them.
 
         Raises:
             ConfigError: redis-py cannot be imported or rejects `url`, or the server is part of a

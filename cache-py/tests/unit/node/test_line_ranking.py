@@ -61,7 +61,7 @@ async def test_pages_are_in_eviction_order(tmp_path: Path, policy: str) -> None:
         expected = [line.key for line in cache._hit_path[0].in_order()]
         listed, cursor = [], 0
         while cursor is not None:
-            page = json.loads(await node.lines(6, cursor))
+            page = json.loads(await node.diagnostics.lines(6, cursor))
             listed += [row["key"] for row in page["lines"]]
             cursor = page.get("next")
     assert listed == expected

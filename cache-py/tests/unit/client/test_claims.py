@@ -6,7 +6,7 @@ import msgspec
 
 from mesi_cache.client.memoize.claims import Claim, parse_claim
 
-STORED = (Path(__file__).parents[1] / "fixtures" / "claim_with_reruns.json").read_bytes().strip()
+STORED = (Path(__file__).parents[2] / "fixtures" / "claim_with_reruns.json").read_bytes().strip()
 
 
 def test_only_unexpired_reruns_count():

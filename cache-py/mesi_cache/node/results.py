@@ -1,15 +1,9 @@
-"""The types through which the HTTP handlers use the node."""
+"""The results of the node's listings and bulk deletions, and the receiver of a call's response."""
 
 from collections.abc import Mapping
-from typing import TYPE_CHECKING, NamedTuple, Protocol
+from typing import NamedTuple, Protocol
 
 from mesi_cache.core.step import Response
-
-if TYPE_CHECKING:
-    from mesi_cache.node.node import NodeDriver
-
-# The API is a layer below the node, so it may name the node's class only in annotations.
-type Service = NodeDriver
 
 
 class KeyPage(NamedTuple):

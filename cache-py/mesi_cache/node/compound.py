@@ -11,10 +11,11 @@ step's write ID. The step deletes that key before any other, and stops if the de
 import asyncio
 import math
 
-from mesi_cache.api.service import KeyPage, Service
 from mesi_cache.core.records import Cas, Delete, Outcome, WriteId
 from mesi_cache.core.step import ClearProgress, Missing, Unavailable, WriteResult
 from mesi_cache.core.stored_form import UNREADABLE, UNREADABLE_REASON
+from mesi_cache.node.node import NodeDriver
+from mesi_cache.node.results import KeyPage
 
 RESPONSE_TIMEOUT_S = 4.8  # Every request gets a response within 5 s.
 CLEAR_STEP_S = 2.0  # A step of `clear` starts no further deletes after this time.
@@ -24,13 +25,13 @@ DELETE_CHUNK_SIZE = 250  # Small enough that other requests wait only a few mill
 
 
 async def touch(
-    service: Service, key: str, ttl_ms: int, write_id: WriteId | None = None
+    node: NodeDriver, key: str, ttl_ms: int, write_id: WriteId | None = None
 ) -> WriteResult | Unavailable:
     """Replace the expiry time of `key`, by writing its value again with compare-and-set."""
     try:
         async with asyncio.timeout(RESPONSE_TIMEOUT_S):
             while True:
-                found = service.lookup(key) or await service.read(key)
+                found = node.lookup(key) or await node.read(key)
                 if isinstance(found, Unavailable):
                     return found
                 if isinstance(found, Missing):
@@ -38,7 +39,7 @@ async def touch(
                 if found.value == UNREADABLE:  # The placeholder must not replace the real value.
                     return Unavailable(True, UNREADABLE_REASON)
                 operation = Cas(found.version, found.value, ttl_ms)
-                response = await service.change(key, operation, None, write_id)
+                response = await node.change(key, operation, None, write_id)
                 if isinstance(response, Unavailable) or response.outcome.status == "done":
                     return response
     except TimeoutError:
@@ -46,14 +47,14 @@ async def touch(
 
 
 async def clear_step(
-    service: Service, prefix: str, cursor: str, write_id: WriteId | None = None
+    node: NodeDriver, prefix: str, cursor: str, write_id: WriteId | None = None
 ) -> ClearProgress | Unavailable:
     """Delete keys that start with `prefix` for about `CLEAR_STEP_S`, beginning at `cursor`.
 
     Raises:
         ListingUnsupportedError: The backing store cannot list its keys.
     """
-    step = _ClearStep(service, prefix, cursor, write_id)
+    step = _ClearStep(node, prefix, cursor, write_id)
     reason = "The homes of the keys are not responding"
     try:
         async with asyncio.timeout(RESPONSE_TIMEOUT_S):
@@ -74,9 +75,9 @@ class _ClearStep:
     """The state of one step of `clear`."""
 
     def __init__(
-        self, service: Service, prefix: str, cursor: str, write_id: WriteId | None
+        self, node: NodeDriver, prefix: str, cursor: str, write_id: WriteId | None
     ) -> None:
-        self._service = service
+        self._node = node
         self._prefix = prefix
         self._write_id = write_id
         self._check_at_s = -math.inf  # When the next check for a cancellation is due.
@@ -87,11 +88,11 @@ class _ClearStep:
 
     async def run(self) -> ClearProgress | Unavailable:
         """Delete keys until none is left, the time is up, or an operation fails."""
-        service, loop = self._service, asyncio.get_running_loop()
-        while isinstance(page := await service.list_keys(self._prefix, self.cursor), KeyPage):
+        node, loop = self._node, asyncio.get_running_loop()
+        while isinstance(page := await node.list_keys(self._prefix, self.cursor), KeyPage):
             if page.keys and (failure := await self._check_canceled()):
                 return failure
-            count, keys, is_exact = await service.delete_uncached(page)
+            count, keys, is_exact = await node.bulk_deleter.delete_uncached(page)
             self.deleted += count
             self.may_have_deleted |= not is_exact
             for start in range(0, len(keys), DELETE_CHUNK_SIZE):
@@ -99,7 +100,7 @@ class _ClearStep:
                     return ClearProgress(self.deleted, self.cursor)  # The next step lists the rest.
                 if failure := await self._check_canceled():
                     return failure
-                count, failure = await _delete(service, keys[start : start + DELETE_CHUNK_SIZE])
+                count, failure = await _delete(node, keys[start : start + DELETE_CHUNK_SIZE])
                 self.deleted += count
                 if failure is not None:
                     return failure
@@ -113,16 +114,16 @@ class _ClearStep:
         write_id, loop = self._write_id, asyncio.get_running_loop()
         while write_id is not None and loop.time() >= self._check_at_s:
             started_s, key = loop.time(), f"{write_id.session}-{write_id.number}"
-            response = await self._service.change(key, Delete(), None, write_id)
+            response = await self._node.change(key, Delete(), None, write_id)
             if isinstance(response, Unavailable):
                 return Unavailable(True, response.reason)
             self._check_at_s = started_s + CANCEL_CHECK_S
         return None
 
 
-async def _delete(service: Service, keys: list[str]) -> tuple[int, Unavailable | None]:
+async def _delete(node: NodeDriver, keys: list[str]) -> tuple[int, Unavailable | None]:
     """Delete `keys`. Return how many existed, and the least definite failure."""
-    responses = await service.change_many([(key, Delete()) for key in keys])
+    responses = await node.change_many([(key, Delete()) for key in keys])
     await asyncio.sleep(0)  # Local deletes can complete without letting other requests run.
     failures = [response for response in responses if isinstance(response, Unavailable)]
     count = sum(

@@ -13,7 +13,7 @@ from mesi_cache.core.cache import requester
 from mesi_cache.core.cache import table as lines
 from mesi_cache.core.directory import table as entries
 
-DESIGN = Path(__file__).parents[2] / "DESIGN.md"
+DESIGN = Path(__file__).parents[3] / "DESIGN.md"
 
 
 def test_every_line_action_is_implemented() -> None:

@@ -16,10 +16,11 @@ import pytest
 
 from mesi_cache.api.route_table import build_routes
 from mesi_cache.api.routes import Handlers, check_secret
-from mesi_cache.api.service import Listener, Service
 from mesi_cache.core.records import Incr, Operation, Outcome
 from mesi_cache.core.step import Found, Missing, Response, Unavailable, WriteResult
 from mesi_cache.metrics import Metrics
+from mesi_cache.node.node import NodeDriver
+from mesi_cache.node.results import Listener
 from mesi_cache.vendor.nodekit.config.cluster_secret import ClusterSecret
 from mesi_cache.vendor.nodekit.http.application import Api
 from mesi_cache.vendor.nodekit.http.auth import COMMON_RIGHTS, Token, Tokens
@@ -117,7 +118,7 @@ async def _send(address: tuple[str, int], request: bytes, header: bytes) -> byte
 
 async def test_fast_path_matches_aiohttp() -> None:
     node, server = FakeNode(), HttpServer("mesi-cache")
-    handlers = Handlers(cast("Service", node), Metrics(), "http", None)
+    handlers = Handlers(cast("NodeDriver", node), Metrics(), "http", None)
     server.serve(Api("mesi-cache", build_routes(handlers), Metrics()))
     with socket.create_server(("127.0.0.1", 0)) as listener:
         listener.setblocking(False)
@@ -137,11 +138,15 @@ async def test_fast_path_matches_aiohttp() -> None:
 @pytest.mark.parametrize("secret", [None, ClusterSecret(b"secret")])
 async def test_membership_change_requires_cluster_secret(secret: ClusterSecret | None) -> None:
     class FakeCoordinator(FakeNode):
-        async def change_members(self, *_: object, lost: bool) -> tuple[int, dict[str, object]]:
+        @property
+        def membership(self) -> FakeCoordinator:
+            return self
+
+        async def request_change(self, *_: object, lost: bool) -> tuple[int, dict[str, object]]:
             return 202, {"lost": lost}
 
     server = HttpServer("mesi-cache")
-    handlers = Handlers(cast("Service", FakeCoordinator()), Metrics(), "http", secret)
+    handlers = Handlers(cast("NodeDriver", FakeCoordinator()), Metrics(), "http", secret)
     server.serve(Api("mesi-cache", build_routes(handlers), Metrics()))
     with socket.create_server(("127.0.0.1", 0)) as listener:
         listener.setblocking(False)
@@ -156,7 +161,7 @@ async def test_membership_change_requires_cluster_secret(secret: ClusterSecret |
 
 async def test_peer_routes_require_cluster_secret() -> None:
     server = HttpServer("mesi-cache")
-    handlers = Handlers(cast("Service", FakeNode()), Metrics(), "http", ClusterSecret(b"secret"))
+    handlers = Handlers(cast("NodeDriver", FakeNode()), Metrics(), "http", ClusterSecret(b"secret"))
     server.serve(Api("mesi-cache", handlers.peer_routes(), Metrics()))
     with socket.create_server(("127.0.0.1", 0)) as listener:
         listener.setblocking(False)
@@ -172,7 +177,7 @@ async def test_peer_routes_require_cluster_secret() -> None:
 async def test_every_route_rejects_tokens_below_its_permission() -> None:
     entries = {sha256(right.encode()).digest(): Token(right, right) for right in COMMON_RIGHTS}
     node, server = FakeNode(), HttpServer("mesi-cache")
-    routes = build_routes(Handlers(cast("Service", node), Metrics(), "http", None))
+    routes = build_routes(Handlers(cast("NodeDriver", node), Metrics(), "http", None))
     server.serve(Api("mesi-cache", routes, Metrics(), tokens=Tokens("mesi-cache", entries)))
     with socket.create_server(("127.0.0.1", 0)) as listener:
         listener.setblocking(False)
@@ -210,7 +215,7 @@ class FakeReadRequest:
 )
 async def test_mread_response_size_is_bounded(sizes: list[int], expected_count: int) -> None:
     """Values are returned until the response exceeds 4 MiB. The remaining keys get an error."""
-    handlers = Handlers(cast("Service", FakeNode()), Metrics(), "http", None)
+    handlers = Handlers(cast("NodeDriver", FakeNode()), Metrics(), "http", None)
     request = FakeReadRequest(sizes)
     await handlers.mread(cast("Request", request))
     assert [result["key"] for result in request.results] == [str(size) for size in sizes]

@@ -5,9 +5,9 @@ import logging
 import pytest
 
 from cache_support.manual_network import LEASE_MS, ManualNetwork
-from mesi_cache import explain
 from mesi_cache.core.records import Write
 from mesi_cache.core.step import Transition
+from mesi_cache.node import explain
 from mesi_cache.node.transition_log import TransitionLogger
 from mesi_cache.vendor.nodekit.observability.logs import LECTURE
 
