@@ -14,7 +14,7 @@ from pathlib import Path
 from typing import NoReturn, get_args
 from urllib.parse import parse_qsl, unquote_plus, urlsplit
 
-from mesi_cache.core.cache.slots import Policy
+from mesi_cache.core.settings import Policy
 from mesi_cache.vendor.nodekit.config import settings
 from mesi_cache.vendor.nodekit.config.access import Access, choose_access
 from mesi_cache.vendor.nodekit.config.address_settings import (

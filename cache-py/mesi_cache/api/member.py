@@ -17,13 +17,13 @@ from mesi_cache.api import documented_responses
 from mesi_cache.api.route_table import build_routes
 from mesi_cache.api.routes import Handlers
 from mesi_cache.config import Address, Config, ConfigError
-from mesi_cache.core.near.messages import PATH as NEAR_PATH
+from mesi_cache.core.near_messages import PATH as NEAR_PATH
 from mesi_cache.core.version import __version__
 from mesi_cache.metrics import Metrics
 from mesi_cache.node import cluster_responses
 from mesi_cache.node.lifecycle.resources import MemberResources
 from mesi_cache.node.node import NodeDriver
-from mesi_cache.storage.integrity.damage import fresh_start
+from mesi_cache.storage.damage import fresh_start
 from mesi_cache.transport.peers import LINK_PATH, LINK_SERVICE
 from mesi_cache.vendor.nodekit.config.tls import TlsContexts
 from mesi_cache.vendor.nodekit.http import health

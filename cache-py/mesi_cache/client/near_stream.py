@@ -10,7 +10,7 @@ import msgspec
 
 from mesi_cache.clock import now_ms
 from mesi_cache.core.near.borrower import Borrower, HomeSession
-from mesi_cache.core.near.messages import (
+from mesi_cache.core.near_messages import (
     MAX_BATCH,
     MAX_LEASE_MS,
     PATH,

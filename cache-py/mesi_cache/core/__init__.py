@@ -10,6 +10,16 @@ Start at `machine.py`, which connects these parts:
     replication/      Backups, failover, member leases, broken links, and slow or full disks.
     membership/       Joins and leaves (`change.py`).
     near/             The copies in clients' near caches.
-    records.py        Stored values and the operations on them.
-    stored_form.py    Binary values and long keys.
+
+Those parts share the types in these modules:
+
+    step.py                  The effects, and the responses to clients.
+    records.py               Stored values and the operations on them.
+    stored_form.py           Binary values and long keys.
+    members.py               The member list.
+    view.py                  The assignment of keys to homes and backups.
+    view_state.py            What a member stores about views.
+    messages.py              The messages of coherence and membership.
+    replication_messages.py  The messages of backups and failover.
+    near_messages.py         The messages between a home and a near cache.
 """

@@ -34,9 +34,9 @@ from mesi_cache.core.directory.idempotency import (
     IdempotencyTable,
 )
 from mesi_cache.core.directory.outcomes import KeyFilter
+from mesi_cache.core.members import Members
 from mesi_cache.core.membership.change import Membership
 from mesi_cache.core.membership.join_backups import JoinBackups
-from mesi_cache.core.membership.members import Members
 from mesi_cache.core.messages import (
     Fetch,
     FetchAck,
@@ -71,20 +71,20 @@ from mesi_cache.core.messages import (
     ToHome,
 )
 from mesi_cache.core.near.lender import Lender
-from mesi_cache.core.near.messages import Borrow, Keepalive, Release, ToLender
+from mesi_cache.core.near_messages import Borrow, Keepalive, Release, ToLender
 from mesi_cache.core.placement import Placement
 from mesi_cache.core.records import Outcome, Record
 from mesi_cache.core.replication.controller import NO_MAJORITY, Replication
-from mesi_cache.core.replication.messages import (
+from mesi_cache.core.replication_messages import (
     AnyReplicationMessage,
     Heartbeat,
     Replicated,
     ReplicationMessage,
 )
-from mesi_cache.core.replication.state import ViewState
-from mesi_cache.core.replication.view import View
 from mesi_cache.core.settings import Settings
 from mesi_cache.core.step import Step
+from mesi_cache.core.view import View
+from mesi_cache.core.view_state import ViewState
 from mesi_cache.vendor.nodekit.invariants import InvariantViolation
 
 _COHERENCE_TYPES = frozenset(get_args(ToHome | ToCache))

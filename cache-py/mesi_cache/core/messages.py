@@ -17,10 +17,10 @@ from typing import Literal
 
 import msgspec
 
-from mesi_cache.core.membership.members import Members
+from mesi_cache.core.members import Members
 from mesi_cache.core.outcome_pages import AppliedRows, IdempotencyRows, OutcomeCursor
 from mesi_cache.core.records import IdempotencyKey, LogEntry, Operation, Outcome, Record, WriteId
-from mesi_cache.core.replication.messages import (
+from mesi_cache.core.replication_messages import (
     AnyReplicationMessage,
     Replicated,
     ReplicationMessage,

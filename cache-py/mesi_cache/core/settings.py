@@ -1,8 +1,10 @@
 """Settings of the core, which the node derives from its flags."""
 
+from typing import Literal
+
 import msgspec
 
-from mesi_cache.core.cache.slots import Policy
+Policy = Literal["lru", "s3fifo"]  # The eviction policies of `cache/slots.py`.
 
 
 class Settings(msgspec.Struct, frozen=True):

@@ -7,11 +7,11 @@ import msgspec
 from mesi_cache.core.records import LogEntry, Outcome
 
 if TYPE_CHECKING:  # Clients import the responses, and need none of the messages between nodes.
-    from mesi_cache.core.membership.members import Members
+    from mesi_cache.core.members import Members
     from mesi_cache.core.messages import Message, PageRequest, PageResponse, RecordRequest
-    from mesi_cache.core.near.messages import ToBorrower
-    from mesi_cache.core.replication.messages import CopyPage, CopyRequest
-    from mesi_cache.core.replication.state import ViewState
+    from mesi_cache.core.near_messages import ToBorrower
+    from mesi_cache.core.replication_messages import CopyPage, CopyRequest
+    from mesi_cache.core.view_state import ViewState
 
 NEVER = float("inf")  # The time of a deadline or timer that is not set.
 FORGOTTEN_REASON = "Too many recent writes: the outcome of this one is unknown"

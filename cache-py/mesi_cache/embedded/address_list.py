@@ -12,8 +12,8 @@ from dataclasses import replace
 from pathlib import Path
 
 from mesi_cache.config import Config
+from mesi_cache.storage.damage import DamageError
 from mesi_cache.storage.directory.members_file import StoredMembership, membership_file
-from mesi_cache.storage.integrity.damage import DamageError
 from mesi_cache.vendor.nodekit.system import files
 
 _TO_DIRECTORY_NAME = str.maketrans({":": "-", "[": "", "]": ""})

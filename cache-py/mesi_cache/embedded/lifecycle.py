@@ -29,7 +29,7 @@ from mesi_cache.embedded.slot_check import SlotCheck
 from mesi_cache.errors import CacheUnavailable, NotRunning
 from mesi_cache.node.lifecycle.resources import MemberResources
 from mesi_cache.node.node import NodeDriver
-from mesi_cache.storage.integrity.damage import LostFileError
+from mesi_cache.storage.damage import LostFileError
 from mesi_cache.vendor.nodekit.client.runtime import forking
 from mesi_cache.vendor.nodekit.client.runtime.stalls import ResponseTimeout
 from mesi_cache.vendor.nodekit.system.tasks import halting, start_restarting

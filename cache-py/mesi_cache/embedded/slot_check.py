@@ -12,7 +12,7 @@ from collections.abc import Collection, Iterable, Sequence
 from pathlib import Path
 
 from mesi_cache.config import Config, ConfigError
-from mesi_cache.core.membership.members import first_url
+from mesi_cache.core.members import first_url
 from mesi_cache.embedded.address_list import directory_name, read_membership
 from mesi_cache.errors import CacheError
 from mesi_cache.storage.directory.members_file import StoredMembership

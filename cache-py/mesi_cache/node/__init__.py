@@ -15,6 +15,7 @@ Read the modules in this order:
     queries.py           Requests to other members that get one response.
     row_verification.py  Verifies all rows before a membership change.
     disk_monitor.py      Withdraws a member whose disk is slow, full or damaged.
+    file_scan.py         Keeps verifying the files while the node runs.
     near_sessions.py     Serves the clients' near caches.
     eviction.py          Enforces `--store_bytes`.
     key_listing.py       Lists the cluster's keys for `clear`.

@@ -1,13 +1,13 @@
 """The state of the backups as one node knows it, for `/members`, `/readyz` and the dashboard.
 
-`core/replication/view.py` defines the terms.
+`core/view.py` defines the terms.
 """
 
 from collections.abc import Collection
 
 from mesi_cache.core.machine import Machine
 from mesi_cache.core.replication.controller import NO_MAJORITY
-from mesi_cache.core.replication.view import COPIES, MIN_MEMBERS
+from mesi_cache.core.view import COPIES, MIN_MEMBERS
 from mesi_cache.node.cluster_responses import Backups, ClusterState, Member, MemberState
 
 STARTUP_COPY_WAIT_MS = 5_000

@@ -21,9 +21,8 @@ from mesi_cache.metrics import Metrics
 from mesi_cache.node.conflicts import Conflicts
 from mesi_cache.node.executor import STOPPING, StepExecutor
 from mesi_cache.node.results import Listener
-from mesi_cache.storage.directory.disk_reserve import DISK_FULL
 from mesi_cache.storage.main_memory import MainMemory
-from mesi_cache.storage.store import RESERVED_PREFIX
+from mesi_cache.storage.store import DISK_FULL, RESERVED_PREFIX
 from mesi_cache.vendor.nodekit.observability.metrics import Latency
 from mesi_cache.vendor.nodekit.observability.request_log import log_limit
 

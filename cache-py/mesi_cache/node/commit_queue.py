@@ -22,7 +22,7 @@ from mesi_cache.core.messages import (
     Relay,
     Replicate,
 )
-from mesi_cache.core.replication.messages import CopyOutcomes, Replicated
+from mesi_cache.core.replication_messages import CopyOutcomes, Replicated
 from mesi_cache.core.step import Step
 from mesi_cache.vendor.nodekit.invariants import InvariantViolation
 

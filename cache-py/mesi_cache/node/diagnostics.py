@@ -11,7 +11,7 @@ from mesi_cache.core.cache.slots import SORT_CHUNK_SIZE
 from mesi_cache.core.cache.table import MESI_LETTER
 from mesi_cache.core.directory.entry import DirectoryEntry
 from mesi_cache.core.machine import Machine
-from mesi_cache.core.membership.members import first_url
+from mesi_cache.core.members import first_url
 from mesi_cache.core.records import Record, is_expired
 from mesi_cache.core.sequence import counter_of, epoch_of
 from mesi_cache.core.step import Unavailable

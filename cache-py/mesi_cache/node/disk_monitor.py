@@ -17,7 +17,7 @@ from mesi_cache.core.replication.disk_health import (
     DiskFault,
     DiskPolicy,
 )
-from mesi_cache.core.replication.messages import DiskStatus, Withdrawal
+from mesi_cache.core.replication_messages import DiskStatus, Withdrawal
 from mesi_cache.node.executor import StepExecutor
 from mesi_cache.node.failover import Failover
 from mesi_cache.storage.directory.disk_probe import DiskProbe

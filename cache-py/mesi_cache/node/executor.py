@@ -21,7 +21,7 @@ local and takes constant time:
 import asyncio
 import logging
 from collections.abc import Callable, Iterable, Sequence
-from typing import TYPE_CHECKING, Concatenate
+from typing import Concatenate
 
 from msgspec.structs import replace
 
@@ -32,11 +32,10 @@ from mesi_cache.core.machine import Machine
 from mesi_cache.core.messages import CLIENTS, Message
 from mesi_cache.core.step import Found, Response, Step, Transition, Unavailable
 from mesi_cache.metrics import Metrics
-from mesi_cache.node.cluster_view import ClusterView
 from mesi_cache.node.commit_queue import CommitQueue
 from mesi_cache.node.results import Listener
 from mesi_cache.node.transition_log import TransitionLogger
-from mesi_cache.storage.integrity.damage import describe_remedy, fresh_start
+from mesi_cache.storage.damage import describe_remedy, fresh_start
 from mesi_cache.storage.main_memory import MainMemory
 from mesi_cache.storage.store import (
     RESERVED_PREFIX,
@@ -49,10 +48,6 @@ from mesi_cache.transport.peers import Peers
 from mesi_cache.vendor.nodekit.invariants import InvariantViolation
 from mesi_cache.vendor.nodekit.peers.cluster_clock import PEER_TIMEOUT_S
 from mesi_cache.vendor.nodekit.system.tasks import halting, set_result_if_pending
-
-if TYPE_CHECKING:
-    from mesi_cache.node.failover import Failover
-    from mesi_cache.node.membership import MembershipChanges
 
 log = logging.getLogger(__name__)
 
@@ -114,14 +109,24 @@ class StepExecutor(StorageListener):
 
     def start(
         self,
-        membership: MembershipChanges,
-        failover: Failover,
-        cluster_view: ClusterView,
+        *,
+        start_background_work: Callable[[Step], None],
+        route_loads: Callable[[Sequence[str]], Sequence[str]],
+        cancel_loads: Callable[[], None],
+        on_transitions: Callable[[Sequence[Transition]], None],
     ) -> None:
-        """Connect the receivers of the effects, and start main memory's background tasks."""
-        self._membership = membership
-        self._failover = failover
-        self._cluster_view = cluster_view
+        """Connect the receivers of the effects, and start main memory's background tasks.
+
+        Args:
+            start_background_work: Starts the tasks for a step's views, member lists and pages.
+            route_loads: Starts to load the keys that may be at an old home, and returns the others.
+            cancel_loads: Cancels the loads that `route_loads` has started.
+            on_transitions: Receives the state changes of lines.
+        """
+        self._start_background_work = start_background_work
+        self._route_loads = route_loads
+        self._cancel_loads = cancel_loads
+        self._on_transitions = on_transitions
         self._memory.start(self)
 
     # --- Steps ---
@@ -216,13 +221,12 @@ class StepExecutor(StorageListener):
         if step.responses:
             self._respond(step.responses)
         if step.load:
-            self._load(step)
+            self._ready_records.extend(self._memory.loader.load(self._route_loads(step.load)))
         if step.has_background_work:
-            self._membership.execute(step)
-            self._failover.execute(step)
+            self._start_background_work(step)
 
     def _log_transitions(self, transitions: Sequence[Transition]) -> None:
-        self._cluster_view.record(transitions)
+        self._on_transitions(transitions)
         for transition in transitions:
             if not transition.key.startswith(RESERVED_PREFIX):
                 self._transition_log.log_transition(transition)
@@ -276,11 +280,6 @@ class StepExecutor(StorageListener):
             else:
                 self._machine.loaded(step, key, record)
 
-    def _load(self, step: Step) -> None:
-        self._ready_records.extend(
-            self._memory.loader.load(self._membership.route_loads(step.load))
-        )
-
     # --- Interface for the background activities ---
 
     def load_locally(self, keys: Sequence[str]) -> None:
@@ -290,7 +289,7 @@ class StepExecutor(StorageListener):
 
     def begin_epoch(self, epoch: int) -> None:
         """Discard the messages and loads of the previous epoch, and announce the new one."""
-        self._membership.cancel_loads()
+        self._cancel_loads()
         self._memory.loader.cancel()
         self._commit_queue.discard_messages()
         self._loopback.clear()

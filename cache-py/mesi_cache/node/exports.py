@@ -5,7 +5,7 @@ from collections.abc import Callable, Coroutine
 from typing import Any
 
 from mesi_cache.core.messages import PageRequest, RecordRequest
-from mesi_cache.core.replication.messages import CopyRequest
+from mesi_cache.core.replication_messages import CopyRequest
 from mesi_cache.transport.peers import Peers
 from mesi_cache.vendor.nodekit.system.tasks import BackgroundTasks
 

@@ -2,7 +2,7 @@
 
 The core decides what must be stored, deleted and copied (`Step.save_view`, `Step.prune`,
 `Step.copy_out` and `Step.copy_in`). This module does that work in background tasks and reports
-back to the core. `core/replication/view.py` defines the terms.
+back to the core. `core/view.py` defines the terms.
 
 A restart in a cluster of three reads each row of the other two nodes once, and writes each of the
 returning node's rows once. These rules avoid other passes over the data:
@@ -29,10 +29,10 @@ from msgspec.structs import replace
 from mesi_cache.clock import now_ms
 from mesi_cache.core.machine import Machine
 from mesi_cache.core.replication.controller import Replication
-from mesi_cache.core.replication.messages import CopyPage, CopyRequest
-from mesi_cache.core.replication.state import ViewState
-from mesi_cache.core.replication.view import View
+from mesi_cache.core.replication_messages import CopyPage, CopyRequest
 from mesi_cache.core.step import Step
+from mesi_cache.core.view import View
+from mesi_cache.core.view_state import ViewState
 from mesi_cache.node.executor import StepExecutor
 from mesi_cache.node.exports import Exports
 from mesi_cache.storage.main_memory import MainMemory

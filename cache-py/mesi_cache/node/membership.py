@@ -23,8 +23,8 @@ from msgspec.structs import replace
 from mesi_cache.clock import now_ms
 from mesi_cache.config import Config
 from mesi_cache.core.machine import Machine
+from mesi_cache.core.members import Members, first_url
 from mesi_cache.core.membership.change import ChangeResult
-from mesi_cache.core.membership.members import Members, first_url
 from mesi_cache.core.messages import (
     MemberList,
     PageRequest,
@@ -47,8 +47,8 @@ from mesi_cache.node.exports import Exports
 from mesi_cache.node.queries import Queries
 from mesi_cache.node.row_verification import TIMEOUT_S as VERIFICATION_TIMEOUT_S
 from mesi_cache.node.row_verification import RowVerification
+from mesi_cache.storage.damage import fresh_start
 from mesi_cache.storage.directory.members_file import StoredMembership, is_initial_member
-from mesi_cache.storage.integrity.damage import fresh_start
 from mesi_cache.storage.main_memory import MainMemory
 from mesi_cache.storage.store import KeySelector, StoreUnavailableError
 from mesi_cache.storage.store_factory import describe_store

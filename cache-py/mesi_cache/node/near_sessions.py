@@ -19,7 +19,7 @@ from aiohttp import web
 
 from mesi_cache.clock import now_ms
 from mesi_cache.core.machine import Machine
-from mesi_cache.core.near.messages import MAX_LEASE_MS, PROTOCOL, Keepalive, ToLender
+from mesi_cache.core.near_messages import MAX_LEASE_MS, PROTOCOL, Keepalive, ToLender
 from mesi_cache.node.executor import STOPPING, StepExecutor
 from mesi_cache.storage.main_memory import MainMemory
 from mesi_cache.transport.near_connection import NearConnection

@@ -28,7 +28,7 @@ from mesi_cache.core.messages import (
     ToCache,
     ToHome,
 )
-from mesi_cache.core.replication.messages import Replicated
+from mesi_cache.core.replication_messages import Replicated
 from mesi_cache.core.settings import Settings
 from mesi_cache.core.step import Step, Unavailable
 from mesi_cache.metrics import Metrics
@@ -42,6 +42,7 @@ from mesi_cache.node.disk_monitor import DiskMonitor
 from mesi_cache.node.eviction import Evictor
 from mesi_cache.node.executor import STOPPING, StepExecutor
 from mesi_cache.node.failover import Failover
+from mesi_cache.node.file_scan import scan_forever, watch_files
 from mesi_cache.node.key_listing import KeyListing
 from mesi_cache.node.lifecycle.guard import DirectoryGuard
 from mesi_cache.node.lifecycle.resources import MemberResources
@@ -50,8 +51,7 @@ from mesi_cache.node.near_sessions import NearSessions
 from mesi_cache.node.queries import Queries
 from mesi_cache.node.results import KeyPage
 from mesi_cache.node.transition_log import TransitionLogger
-from mesi_cache.storage.integrity.damage import LostFileError, describe_unaccepted_loss
-from mesi_cache.storage.integrity.scan import scan_forever, watch_files
+from mesi_cache.storage.damage import LostFileError, describe_unaccepted_loss
 from mesi_cache.storage.main_memory import MainMemory
 from mesi_cache.storage.store_factory import describe_store, store_kind
 from mesi_cache.transport.peers import PeerCallbacks, PeerHello, Peers
@@ -207,7 +207,12 @@ class NodeDriver(ClientCalls):
     def start(self) -> None:
         """Start the background tasks and connect to the other members."""
         machine, memory, executor = self.machine, self._memory, self._executor
-        executor.start(self.membership, self._failover, self.cluster_view)
+        executor.start(
+            start_background_work=self._start_background_work,
+            route_loads=self.membership.route_loads,
+            cancel_loads=self.membership.cancel_loads,
+            on_transitions=self.cluster_view.record,
+        )
         self.membership.start()
         if memory.epoch_file.lease_wait_ms:
             executor.tasks.spawn(self._wait_for_leases())
@@ -221,6 +226,10 @@ class NodeDriver(ClientCalls):
         executor.tasks.spawn(scan_forever(memory))
         executor.tasks.spawn(watch_files(memory, self._data_dir))
         executor.schedule_tick()
+
+    def _start_background_work(self, step: Step) -> None:
+        self.membership.execute(step)
+        self._failover.execute(step)
 
     async def _wait_for_leases(self) -> None:
         """Poll until the leases from before the restart have expired or been recalled."""

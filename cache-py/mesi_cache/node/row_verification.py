@@ -10,9 +10,9 @@ import logging
 from collections.abc import Iterable
 from typing import Final
 
+from mesi_cache.node.file_scan import scan_database
 from mesi_cache.node.queries import Queries
 from mesi_cache.storage.database.file_store import FileStore
-from mesi_cache.storage.integrity.scan import scan_database
 from mesi_cache.storage.main_memory import MainMemory
 from mesi_cache.storage.store import StoreUnavailableError
 from mesi_cache.transport.wire import VerifyRequest, VerifyResponse

@@ -24,6 +24,8 @@ Read the modules in this order:
     origin/           Redis and HTTP origins as backing stores.
     store_factory.py  Chooses the backing store from `--store`.
     directory/        The lock, the epoch, the member list and the votes.
-    integrity/        Inspection, scan and salvage.
+    integrity/        Inspection and salvage.
+    damage.py         The errors for damaged files, and the remedies that their messages name.
+    ownership.py      Transfers root's files to the directory's owner.
     legacy.py         The formats of earlier releases.
 """

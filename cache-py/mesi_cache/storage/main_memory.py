@@ -20,12 +20,13 @@ from contextlib import suppress
 
 from mesi_cache.config import Config, ConfigError
 from mesi_cache.core.records import LogEntry
-from mesi_cache.core.replication.state import LossKind
+from mesi_cache.core.view_state import LossKind
+from mesi_cache.storage.damage import LostFileError, describe_remedy, set_database_aside
 from mesi_cache.storage.database.file_store import FileStore, SqliteStore
 from mesi_cache.storage.database.free_space import MIN_FREE_BYTES
 from mesi_cache.storage.directory.data_dir import LockedDirectory
 from mesi_cache.storage.directory.disk_probe import DiskProbe
-from mesi_cache.storage.directory.disk_reserve import DISK_FULL, DiskReserve
+from mesi_cache.storage.directory.disk_reserve import DiskReserve
 from mesi_cache.storage.directory.epoch_file import EpochFile
 from mesi_cache.storage.directory.members_file import (
     MembersFile,
@@ -34,7 +35,6 @@ from mesi_cache.storage.directory.members_file import (
     own_name,
 )
 from mesi_cache.storage.directory.replication_file import ReplicationFile
-from mesi_cache.storage.integrity.damage import LostFileError, describe_remedy, set_database_aside
 from mesi_cache.storage.integrity.inspection import Contents, inspect_for
 from mesi_cache.storage.log.commit_log import CommitLog
 from mesi_cache.storage.log.write_log import WriteLog
@@ -44,7 +44,12 @@ from mesi_cache.storage.records.loader import Loader
 from mesi_cache.storage.records.read_cache import ReadCache
 from mesi_cache.storage.records.transfer import KeyTransfer
 from mesi_cache.storage.records.unsaved import UnsavedWrites
-from mesi_cache.storage.store import RestoredState, StorageListener, StoreUnavailableError
+from mesi_cache.storage.store import (
+    DISK_FULL,
+    RestoredState,
+    StorageListener,
+    StoreUnavailableError,
+)
 from mesi_cache.storage.store_factory import database_path, open_store
 from mesi_cache.vendor.nodekit.config.errors import DirectoryError
 from mesi_cache.vendor.nodekit.lifecycle.facts import Condition

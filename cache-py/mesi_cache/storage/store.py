@@ -18,7 +18,7 @@ from collections.abc import Callable, Iterable, Mapping, Sequence
 from dataclasses import dataclass, field
 from itertools import batched
 from pathlib import Path
-from typing import TYPE_CHECKING, NamedTuple
+from typing import NamedTuple
 from zlib import crc32
 
 import msgspec
@@ -26,10 +26,6 @@ import msgspec
 from mesi_cache.core.directory.idempotency import IdempotencyRow
 from mesi_cache.core.directory.outcomes import AppliedRow
 from mesi_cache.core.records import Record
-
-if TYPE_CHECKING:
-    from mesi_cache.storage.database.file_store import SqliteStore
-    from mesi_cache.storage.origin.origin_store import OriginStore
 
 type LastUses = Mapping[str, int]
 type KeySelector = Callable[[Sequence[str]], Iterable[str]]  # Returns some keys of a page.
@@ -45,6 +41,7 @@ class ValueInfo(NamedTuple):
 
 type SizeChange = tuple[str, ValueInfo | None]  # None if the key has no value.
 
+DISK_FULL = "the disk is full"
 BUCKETS = 1 << 20
 MAX_TOMBSTONES = 10_000
 SWEEP_BATCH_SIZE = 1_000  # Maximum number of rows that one transaction removes.
@@ -196,14 +193,6 @@ class StorageListener:
 
     def halt(self) -> None:
         """Stop the node after a failed write or sync. Acknowledged writes may not be durable."""
-
-
-type Store = MemoryStore | SqliteStore | OriginStore
-"""A backing store. All three have the methods of `MemoryStore`, which run on the event loop.
-
-Calls to `save` never overlap. If one raises `StoreUnavailableError`, the caller must retry its
-batch.
-"""
 
 
 class LocalStore:

@@ -11,7 +11,14 @@ from mesi_cache.storage.origin.origin_address import namespace
 from mesi_cache.storage.origin.origin_store import OriginStore
 from mesi_cache.storage.origin.origins import HttpOrigin
 from mesi_cache.storage.origin.redis_origin import RedisOrigin
-from mesi_cache.storage.store import MemoryStore, Store, TimeSource
+from mesi_cache.storage.store import MemoryStore, TimeSource
+
+type Store = MemoryStore | SqliteStore | OriginStore
+"""A backing store. All three have the methods of `MemoryStore`, which run on the event loop.
+
+Calls to `save` never overlap. If one raises `StoreUnavailableError`, the caller must retry its
+batch.
+"""
 
 
 def database_path(config: Config) -> Path | None:

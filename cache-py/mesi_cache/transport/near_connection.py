@@ -8,7 +8,7 @@ from typing import Annotated
 import msgspec
 from aiohttp import web
 
-from mesi_cache.core.near.messages import MAX_BATCH, PROTOCOL, Borrow, Lend, ToBorrower, ToLender
+from mesi_cache.core.near_messages import MAX_BATCH, PROTOCOL, Borrow, Lend, ToBorrower, ToLender
 from mesi_cache.vendor.nodekit.peers.frames import FrameStream
 
 log = logging.getLogger(__name__)

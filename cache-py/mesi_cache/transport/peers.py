@@ -15,7 +15,7 @@ from typing import NamedTuple
 import msgspec
 
 from mesi_cache.core.messages import Relay
-from mesi_cache.core.replication.messages import ReplicationMessage
+from mesi_cache.core.replication_messages import ReplicationMessage
 from mesi_cache.transport.wire import NewEpoch, StartRecord, WireMessage
 from mesi_cache.vendor.nodekit.config.cluster_secret import ClusterSecret
 from mesi_cache.vendor.nodekit.http.auth import Tokens, access_digests

@@ -18,7 +18,7 @@ from dataclasses import dataclass
 from cache_support.near_cluster import ROUTINE_LANE, NearCluster
 from cache_support.replicated_cluster import LEASE_MS, MAX_WAIT_MS, Call, Event
 from mesi_cache.core.records import Incr
-from mesi_cache.core.replication.messages import Heartbeat, LeaseGrant
+from mesi_cache.core.replication_messages import Heartbeat, LeaseGrant
 from mesi_cache.core.step import Found, Unavailable, WriteResult
 
 LONG_MS = 1.25 * LEASE_MS

@@ -17,7 +17,7 @@ from typing import Any
 
 from cache_support.step_executor import NodeDisk, StepExecutor
 from mesi_cache.core.machine import Machine
-from mesi_cache.core.membership.members import initial_members
+from mesi_cache.core.members import initial_members
 from mesi_cache.core.messages import Message
 from mesi_cache.core.placement import Placement
 from mesi_cache.core.records import Operation, Record, Write

@@ -1,12 +1,11 @@
 """A cluster of protocol state machines in which the test delivers every message."""
 
 from cache_support.step_executor import NodeDisk, StepExecutor, start_machine
-from mesi_cache.core.cache.slots import Policy
 from mesi_cache.core.machine import Machine
-from mesi_cache.core.membership.members import initial_members
+from mesi_cache.core.members import initial_members
 from mesi_cache.core.messages import Message
 from mesi_cache.core.records import IdempotencyKey, LogEntry, Operation, Record
-from mesi_cache.core.settings import Settings
+from mesi_cache.core.settings import Policy, Settings
 from mesi_cache.core.step import Response, Step, Transition
 
 LEASE_MS = 1_000

@@ -28,7 +28,7 @@ from cache_support.canonical import FlatState, Flattener, fingerprint
 from cache_support.invariants import check_cluster, check_machine
 from cache_support.step_executor import NodeDisk, StepExecutor, start_machine
 from mesi_cache.core.machine import Machine
-from mesi_cache.core.membership.members import Members, initial_members
+from mesi_cache.core.members import Members, initial_members
 from mesi_cache.core.messages import Message, ToCache
 from mesi_cache.core.placement import Placement
 from mesi_cache.core.records import IdempotencyKey, LogEntry, Operation, Outcome

@@ -9,7 +9,7 @@ from typing import Any
 
 from cache_support.replicated_cluster import Call, Event, ReplicatedCluster
 from mesi_cache.core.near.borrower import Borrower, HomeSession
-from mesi_cache.core.near.messages import MAX_LEASE_MS, Borrow, Keepalive, Lease
+from mesi_cache.core.near_messages import MAX_LEASE_MS, Borrow, Keepalive, Lease
 from mesi_cache.core.step import Found
 
 KEEPALIVE_MS = MAX_LEASE_MS / 3

@@ -12,10 +12,10 @@ from typing import Any
 
 from cache_support.invariants import check_machine
 from mesi_cache.core.machine import Machine
-from mesi_cache.core.membership.members import initial_members
+from mesi_cache.core.members import initial_members
 from mesi_cache.core.messages import CLIENTS
 from mesi_cache.core.near.borrower import Borrower, HomeSession
-from mesi_cache.core.near.messages import Borrow
+from mesi_cache.core.near_messages import Borrow
 from mesi_cache.core.records import Delete, Record, Write
 from mesi_cache.core.settings import Settings
 from mesi_cache.core.step import Step, WriteResult

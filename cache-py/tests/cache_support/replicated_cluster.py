@@ -12,13 +12,13 @@ from cache_support.invariants import check_cluster, check_machine
 from cache_support.replicated_node import DurabilityChecker, ReplicatedNode
 from cache_support.step_executor import NodeDisk
 from mesi_cache.core.directory.write_sessions import cancel_operation
-from mesi_cache.core.membership.members import initial_members
+from mesi_cache.core.members import initial_members
 from mesi_cache.core.messages import Message
 from mesi_cache.core.placement import Placement
 from mesi_cache.core.records import IdempotencyKey, Operation, WriteId
-from mesi_cache.core.replication.view import View
 from mesi_cache.core.settings import Settings
 from mesi_cache.core.step import Found, Response, Unavailable, WriteResult
+from mesi_cache.core.view import View
 
 LEASE_MS = 1_000
 MAX_WAIT_MS = 20 * LEASE_MS

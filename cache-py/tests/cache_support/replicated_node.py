@@ -18,11 +18,11 @@ from cache_support.step_executor import (
     start_machine,
 )
 from mesi_cache.core.messages import CLIENTS, Message
-from mesi_cache.core.near.messages import MAX_LEASE_MS, ToBorrower
+from mesi_cache.core.near_messages import MAX_LEASE_MS, ToBorrower
 from mesi_cache.core.records import IdempotencyKey, Operation, WriteId
-from mesi_cache.core.replication.view import ViewPlacement
 from mesi_cache.core.settings import Settings
 from mesi_cache.core.step import Found, Response, Step
+from mesi_cache.core.view import ViewPlacement
 
 type Job = tuple[Callable[..., None], tuple[Any, ...]]
 

@@ -7,7 +7,7 @@ import msgspec
 from cache_support.manual_network import LEASE_MS, ManualNetwork
 from mesi_cache.core.machine import Machine
 from mesi_cache.core.messages import Hello, Message, Relay, Renew, RenewAck
-from mesi_cache.core.replication.messages import Heartbeat, LeaseGrant
+from mesi_cache.core.replication_messages import Heartbeat, LeaseGrant
 from mesi_cache.core.settings import Settings
 
 

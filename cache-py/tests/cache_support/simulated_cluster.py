@@ -13,11 +13,10 @@ from typing import Any
 from cache_support.invariants import VersionChecker, check_cluster, check_machine
 from cache_support.step_executor import LOAD, NodeDisk, StepExecutor, start_machine
 from mesi_cache.core.cache import requester
-from mesi_cache.core.cache.slots import Policy
 from mesi_cache.core.cache.table import TABLE as LINE_TABLE
 from mesi_cache.core.directory import controller as directory_controller
 from mesi_cache.core.directory.table import TABLE as ENTRY_TABLE
-from mesi_cache.core.membership.members import Members, initial_members
+from mesi_cache.core.members import Members, initial_members
 from mesi_cache.core.messages import Hello, Message
 from mesi_cache.core.records import (
     Cas,
@@ -29,7 +28,7 @@ from mesi_cache.core.records import (
     Outcome,
     Write,
 )
-from mesi_cache.core.settings import Settings
+from mesi_cache.core.settings import Policy, Settings
 from mesi_cache.core.step import Found, Missing, Response, Step, Unavailable, WriteResult
 from testkit.checkers import linearizable
 from testkit.sim import (

@@ -10,7 +10,7 @@ from cache_support.replicated_node import DurabilityChecker, ReplicatedNode
 from cache_support.simulated_cluster import KEYS, LEASE_MS, NODES, CacheHarness
 from cache_support.step_executor import NodeDisk
 from mesi_cache.core.directory.write_sessions import cancel_operation
-from mesi_cache.core.membership.members import Members, initial_members
+from mesi_cache.core.members import Members, initial_members
 from mesi_cache.core.messages import Message, Relay
 from mesi_cache.core.records import IdempotencyKey, Operation, WriteId
 from mesi_cache.core.settings import Settings

@@ -14,7 +14,7 @@ import msgspec
 
 from mesi_cache.core.directory.outcomes import outcome_filter
 from mesi_cache.core.machine import Machine
-from mesi_cache.core.membership.members import Members
+from mesi_cache.core.members import Members
 from mesi_cache.core.messages import (
     CLIENTS,
     Message,
@@ -25,10 +25,10 @@ from mesi_cache.core.messages import (
 )
 from mesi_cache.core.records import LogEntry, Record
 from mesi_cache.core.replication.controller import Replication
-from mesi_cache.core.replication.messages import CopyPage, CopyRequest
-from mesi_cache.core.replication.state import ViewState
+from mesi_cache.core.replication_messages import CopyPage, CopyRequest
 from mesi_cache.core.settings import Settings
 from mesi_cache.core.step import Found, Response, Step
+from mesi_cache.core.view_state import ViewState
 
 # Jobs in one lane run in order, because the real tasks take a lock. Lanes are independent.
 LOAD, VIEW, TRANSFER, EXPORT = "load", "view", "transfer", "export"

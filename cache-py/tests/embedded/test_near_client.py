@@ -12,7 +12,7 @@ from cache_support.embedded_nodes import nodes
 from mesi_cache import CacheClient, PickleSerializer, blocking
 from mesi_cache.api import member
 from mesi_cache.client import near_cache
-from mesi_cache.core.near.messages import PROTOCOL
+from mesi_cache.core.near_messages import PROTOCOL
 from testkit.cluster import until
 
 pytestmark = pytest.mark.cluster

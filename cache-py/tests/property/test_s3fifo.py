@@ -9,8 +9,9 @@ from hypothesis import strategies as st
 from cache_support.invariants import check_machine
 from cache_support.manual_network import ManualNetwork
 from mesi_cache.core.cache.line import Line, Session
-from mesi_cache.core.cache.slots import Policy, S3Fifo, create_slots
+from mesi_cache.core.cache.slots import S3Fifo, create_slots
 from mesi_cache.core.records import Delete, Write
+from mesi_cache.core.settings import Policy
 
 
 class ReferenceS3Fifo:

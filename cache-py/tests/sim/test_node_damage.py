@@ -20,8 +20,8 @@ from cache_support.disk_faults import KEYS, Dataset, flip_bit_in, readiness, wri
 from cache_support.simulated_disks import Host
 from cache_support.simulated_servers import Servers, simulate
 from mesi_cache.node import row_verification
+from mesi_cache.node.file_scan import PASS_INTERVAL_S
 from mesi_cache.storage import main_memory
-from mesi_cache.storage.integrity.scan import PASS_INTERVAL_S
 from testkit.damage import Damage, apply_damage, sample_matrix
 
 pytestmark = [pytest.mark.sim, pytest.mark.full]

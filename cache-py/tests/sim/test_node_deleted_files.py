@@ -10,7 +10,7 @@ from cache_support.disk_faults import KEYS, Dataset
 from cache_support.simulated_disks import Host
 from cache_support.simulated_servers import Servers, simulate
 from cache_support.simulated_workers import Workers, nodes, until
-from mesi_cache.storage.integrity import scan
+from mesi_cache.node import file_scan
 from mesi_cache.storage.log.log_reader import segment_path
 from testkit.sim.streams import StreamLoop
 
@@ -106,7 +106,7 @@ def test_cache_that_was_emptied_while_it_ran_starts_empty(
 def test_node_creates_no_remnant_before_it_notices_the_deletion(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(scan, "WATCH_INTERVAL_S", 40)
+    monkeypatch.setattr(file_scan, "WATCH_INTERVAL_S", 40)
 
     async def script(cluster: Servers) -> None:
         hosts, data = await cluster.start(3), Dataset(cluster)

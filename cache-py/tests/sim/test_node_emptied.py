@@ -11,7 +11,7 @@ from cache_support.disk_faults import KEYS, Dataset
 from cache_support.mistakes import run_doctor
 from cache_support.simulated_disks import Host
 from cache_support.simulated_servers import Servers, simulate
-from mesi_cache.storage.integrity.damage import START_NEW_CLUSTER
+from mesi_cache.storage.damage import START_NEW_CLUSTER
 from mesi_cache.storage.records.transfer import KeyTransfer
 from testkit.damage import sample_matrix
 

@@ -15,8 +15,8 @@ from mesi_cache.core.directory import controller
 from mesi_cache.core.directory.table import Action, Event, State
 from mesi_cache.core.records import Outcome, Record
 from mesi_cache.core.replication.agreement import Agreement
-from mesi_cache.core.replication.state import ViewState
 from mesi_cache.core.step import Step
+from mesi_cache.core.view_state import ViewState
 from mesi_cache.storage.directory.epoch_file import EpochFile
 from mesi_cache.storage.log.commit_log import CommitLog
 from testkit.sim.streams import StreamLoop

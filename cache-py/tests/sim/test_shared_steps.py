@@ -8,7 +8,7 @@ import pytest
 from cache_support.simulated_servers import simulate
 from mesi_cache.core.messages import Hello
 from mesi_cache.core.replication.controller import Replication
-from mesi_cache.core.replication.messages import Replicated
+from mesi_cache.core.replication_messages import Replicated
 from mesi_cache.node import client_calls
 from mesi_cache.node.client_calls import ClientCalls
 from mesi_cache.node.node import NodeDriver

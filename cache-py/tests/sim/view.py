@@ -7,7 +7,7 @@ from cache_support.scripted_network import is_heartbeat
 from mesi_cache.core.machine import Machine
 from mesi_cache.core.messages import Fetch, GetM, Grant, OwnerWrite, Relay, RenewAck, Replicate
 from mesi_cache.core.records import Record
-from mesi_cache.core.replication.messages import Accept, Accepted, Prepare, Promise, ViewChosen
+from mesi_cache.core.replication_messages import Accept, Accepted, Prepare, Promise, ViewChosen
 from mesi_cache.node import explain
 from testkit.visualize import Box, Message, Row, format_fields
 

@@ -11,7 +11,7 @@ import pytest
 from cache_support.embedded_nodes import nodes
 from cache_support.processes import until
 from cache_support.web_servers import REQUIRES_SERVERS, serve
-from mesi_cache.core.near.messages import Goodbye
+from mesi_cache.core.near_messages import Goodbye
 from mesi_cache.transport.near_connection import NearConnection
 
 pytestmark = [pytest.mark.full, pytest.mark.cluster, REQUIRES_SERVERS]

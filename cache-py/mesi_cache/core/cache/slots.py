@@ -13,11 +13,10 @@ from collections import OrderedDict
 from collections.abc import Iterable, Iterator
 from heapq import merge
 from itertools import chain, count
-from typing import Literal
 
 from mesi_cache.core.cache.line import Line
+from mesi_cache.core.settings import Policy
 
-Policy = Literal["lru", "s3fifo"]
 SORT_CHUNK_SIZE = 1_000
 next_use = count().__next__  # Returns an increasing timestamp for `Line.last_used`.
 

@@ -1,1 +1,1 @@
-"""The member list, and the handover of keys when it changes."""
+"""The handover of keys when the member list changes. Start at `change.py`."""

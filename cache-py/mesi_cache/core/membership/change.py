@@ -33,7 +33,7 @@ deletes the records that it had taken over.
 from collections.abc import Iterable
 from typing import Literal
 
-from mesi_cache.core.membership.members import Members
+from mesi_cache.core.members import Members
 from mesi_cache.core.messages import (
     HandoverComplete,
     MemberList,

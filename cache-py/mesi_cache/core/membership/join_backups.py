@@ -6,12 +6,12 @@ key's old home as the key's backup, and reveals a write only after that member h
 """
 
 from mesi_cache.core.directory.outcomes import RecordedOutcomes
-from mesi_cache.core.membership.members import Members
+from mesi_cache.core.members import Members
 from mesi_cache.core.messages import Replicate
 from mesi_cache.core.placement import Placement
 from mesi_cache.core.records import LogEntry, Record
-from mesi_cache.core.replication.messages import Replicated
 from mesi_cache.core.replication.shipping import LogShipper
+from mesi_cache.core.replication_messages import Replicated
 from mesi_cache.core.sequence import first_sequence
 from mesi_cache.core.step import Step
 

@@ -15,7 +15,7 @@ of transferring the value twice.
 from collections import OrderedDict
 from dataclasses import dataclass, field
 
-from mesi_cache.core.near.messages import (
+from mesi_cache.core.near_messages import (
     MAX_BATCH,
     MAX_COPY_BYTES,
     Goodbye,

@@ -22,7 +22,7 @@ from mesi_cache.core.counters import Counters
 from mesi_cache.core.directory.controller import Directory
 from mesi_cache.core.messages import CLIENTS, GetS, Grant, Inv, Message, NoData
 from mesi_cache.core.near.delay_budget import FREE_DELAY_MS, DelayBudget
-from mesi_cache.core.near.messages import (
+from mesi_cache.core.near_messages import (
     MAX_COPY_BYTES,
     MAX_LEASE_MS,
     Dismiss,

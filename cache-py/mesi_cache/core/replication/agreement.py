@@ -9,8 +9,8 @@ from dataclasses import dataclass, field
 
 from msgspec.structs import replace
 
-from mesi_cache.core.membership.members import Members
-from mesi_cache.core.replication.messages import (
+from mesi_cache.core.members import Members
+from mesi_cache.core.replication_messages import (
     NO_BALLOT,
     Accept,
     Accepted,
@@ -21,9 +21,9 @@ from mesi_cache.core.replication.messages import (
     Promise,
     ViewChosen,
 )
-from mesi_cache.core.replication.state import ViewState
-from mesi_cache.core.replication.view import View
 from mesi_cache.core.step import Step
+from mesi_cache.core.view import View
+from mesi_cache.core.view_state import ViewState
 from mesi_cache.vendor.nodekit.invariants import InvariantViolation
 
 

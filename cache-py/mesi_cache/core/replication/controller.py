@@ -1,6 +1,6 @@
 """One member's part in keeping a backup of every key, and in failing over to it.
 
-`view.py` defines the terms. This module connects the parts:
+`core/view.py` defines the terms. This module connects the parts:
 
     detector.py    Which members are running, from their heartbeats.
     planner.py     Which view should come next.
@@ -25,7 +25,7 @@ from msgspec.structs import replace
 
 from mesi_cache.core.directory.controller import Directory
 from mesi_cache.core.directory.outcomes import KeyFilter
-from mesi_cache.core.membership.members import Members
+from mesi_cache.core.members import Members
 from mesi_cache.core.messages import Relay, Replicate
 from mesi_cache.core.near.lender import Lender
 from mesi_cache.core.outcome_pages import OutcomeCursor
@@ -34,7 +34,9 @@ from mesi_cache.core.replication.backoff import ProposalBackoff
 from mesi_cache.core.replication.copying import KeyCopy
 from mesi_cache.core.replication.detector import FailureDetector
 from mesi_cache.core.replication.leases import MemberLeases
-from mesi_cache.core.replication.messages import (
+from mesi_cache.core.replication.planner import is_stable, plan_last_view, plan_view
+from mesi_cache.core.replication.shipping import LogShipper
+from mesi_cache.core.replication_messages import (
     Accept,
     Accepted,
     AnyReplicationMessage,
@@ -53,13 +55,11 @@ from mesi_cache.core.replication.messages import (
     ViewChosen,
     Withdrawal,
 )
-from mesi_cache.core.replication.planner import is_stable, plan_last_view, plan_view
-from mesi_cache.core.replication.shipping import LogShipper
-from mesi_cache.core.replication.state import LossKind, ViewState
-from mesi_cache.core.replication.view import COPIES, MIN_MEMBERS, View, ViewPlacement, first_view
 from mesi_cache.core.sequence import first_sequence
 from mesi_cache.core.settings import Settings
 from mesi_cache.core.step import NEVER, Step
+from mesi_cache.core.view import COPIES, MIN_MEMBERS, View, ViewPlacement, first_view
+from mesi_cache.core.view_state import LossKind, ViewState
 
 NO_TERM = -1
 COPY_RESEND_FACTOR = 3  # Reading a page takes longer than responding to other messages.

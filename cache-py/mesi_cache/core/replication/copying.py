@@ -1,6 +1,6 @@
 """The copying of keys to their learners, in a view that is not settled.
 
-`view.py` defines the terms. The copy starts again in each view, and has these steps:
+`core/view.py` defines the terms. The copy starts again in each view, and has these steps:
 
 1. The learner deletes every key of which it is not a holder, because its record may be outdated.
 2. It requests the outcomes of operations from each home. From then on, that home sends the learner
@@ -17,10 +17,10 @@ deleted with their key, so a write that only a failed home logged is not reporte
 """
 
 from mesi_cache.core.outcome_pages import OutcomeTransfers
-from mesi_cache.core.replication.messages import CopyComplete, CopyOutcomes, CopyPage, CopyRequest
 from mesi_cache.core.replication.shipping import LogShipper
-from mesi_cache.core.replication.view import View
+from mesi_cache.core.replication_messages import CopyComplete, CopyOutcomes, CopyPage, CopyRequest
 from mesi_cache.core.step import Step
+from mesi_cache.core.view import View
 
 
 class KeyCopy:

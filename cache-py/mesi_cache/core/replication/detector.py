@@ -12,7 +12,7 @@ leave that node's clients, or its host program, without service.
 
 from collections.abc import Sequence
 
-from mesi_cache.core.replication.messages import Heartbeat
+from mesi_cache.core.replication_messages import Heartbeat
 
 HEARTBEATS_PER_LEASE = 8
 MISSED_HEARTBEATS = 3  # A link counts as broken after this many intervals without a heartbeat.

@@ -12,7 +12,7 @@ disk as full once only a margin is free. The member then acts before it has to r
 from collections.abc import Sequence
 from enum import Enum, auto
 
-from mesi_cache.core.replication.messages import DiskStatus
+from mesi_cache.core.replication_messages import DiskStatus
 from mesi_cache.core.step import NEVER
 
 SLOW_SYNC_MS = 400  # A member that reports this much makes its peers measure their own disks.

@@ -14,7 +14,7 @@ no longer cover a failover.
 
 from collections.abc import Sequence
 
-from mesi_cache.core.replication.messages import Heartbeat, LeaseGrant
+from mesi_cache.core.replication_messages import Heartbeat, LeaseGrant
 from mesi_cache.core.step import NEVER, Step, usable_ms
 
 

@@ -1,6 +1,6 @@
 """The rules that decide which view should follow the current one.
 
-`view.py` defines the terms. A proposal may be chosen long after it was made, so each rule relies
+`core/view.py` defines the terms. A proposal may be chosen long after it was made, so each rule relies
 for safety only on facts that stay true for as long as the current view lasts.
 
 The last holder of a key is never replaced, because an earlier holder may have an overwritten value.
@@ -24,10 +24,10 @@ from collections.abc import Collection, Mapping
 
 from msgspec.structs import replace
 
-from mesi_cache.core.membership.members import Members
-from mesi_cache.core.replication.messages import CopyStage, Heartbeat, Withdrawal
-from mesi_cache.core.replication.state import UNKNOWN_LOSS
-from mesi_cache.core.replication.view import COPIES, MIN_MEMBERS, View
+from mesi_cache.core.members import Members
+from mesi_cache.core.replication_messages import CopyStage, Heartbeat, Withdrawal
+from mesi_cache.core.view import COPIES, MIN_MEMBERS, View
+from mesi_cache.core.view_state import UNKNOWN_LOSS
 
 type Statuses = Mapping[
     str, Heartbeat

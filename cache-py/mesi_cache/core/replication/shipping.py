@@ -18,8 +18,8 @@ from dataclasses import dataclass, field
 
 from mesi_cache.core.messages import CLIENTS, Grant, Message, OwnerWriteAck, Replicate
 from mesi_cache.core.records import LogEntry
-from mesi_cache.core.replication.view import ViewPlacement
 from mesi_cache.core.step import NEVER, Step
+from mesi_cache.core.view import ViewPlacement
 
 MAX_BATCH_BYTES = 1 << 20  # A batch ends at this size, because links drop oversized messages.
 MAX_RESEND_BYTES = 1 << 20  # Per follower and attempt. The rest follows with each confirmation.

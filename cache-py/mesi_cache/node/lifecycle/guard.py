@@ -35,7 +35,7 @@ import msgspec
 from mesi_cache.clock import now_ms
 from mesi_cache.core.machine import Machine
 from mesi_cache.core.messages import MemberList
-from mesi_cache.core.near.messages import MAX_LEASE_MS
+from mesi_cache.core.near_messages import MAX_LEASE_MS
 from mesi_cache.node.conflicts import Conflicts
 from mesi_cache.node.executor import StepExecutor
 from mesi_cache.node.lifecycle.proof import (
@@ -48,8 +48,8 @@ from mesi_cache.node.lifecycle.proof import (
 from mesi_cache.node.lifecycle.repair import Repair
 from mesi_cache.node.lifecycle.resources import MemberResources
 from mesi_cache.node.lifecycle.start_records import StartRecords
+from mesi_cache.storage.damage import salvage_command
 from mesi_cache.storage.directory.members_file import is_initial_member
-from mesi_cache.storage.integrity.damage import salvage_command
 from mesi_cache.storage.log.commit_log import wait_and_clear
 from mesi_cache.storage.main_memory import MainMemory
 from mesi_cache.transport.peers import PeerHello, Peers

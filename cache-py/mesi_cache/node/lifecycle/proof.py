@@ -18,8 +18,8 @@ from enum import Enum
 import msgspec
 
 from mesi_cache.config import Config
-from mesi_cache.core.replication.view import MIN_MEMBERS
-from mesi_cache.storage.integrity.damage import EPHEMERAL_DISKS, START_NEW_CLUSTER, describe_remedy
+from mesi_cache.core.view import MIN_MEMBERS
+from mesi_cache.storage.damage import EPHEMERAL_DISKS, START_NEW_CLUSTER, describe_remedy
 from mesi_cache.vendor.nodekit.lifecycle.facts import Condition, Report
 
 _EMPTIED = (Condition.EMPTY, Condition.INCOMPLETE)

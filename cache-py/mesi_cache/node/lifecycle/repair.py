@@ -8,7 +8,7 @@ import logging
 from msgspec.structs import replace
 
 from mesi_cache.core.machine import Machine
-from mesi_cache.core.replication.state import DataLoss, LossKind, ViewState
+from mesi_cache.core.view_state import DataLoss, LossKind, ViewState
 from mesi_cache.node.executor import StepExecutor
 from mesi_cache.storage.main_memory import MainMemory
 from mesi_cache.storage.records.transfer import OUTDATED_DIRECTORY

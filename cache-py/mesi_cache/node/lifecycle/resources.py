@@ -9,20 +9,20 @@ from pathlib import Path
 import msgspec
 
 from mesi_cache.config import Config
-from mesi_cache.core.replication.view import COPIES, MIN_MEMBERS
+from mesi_cache.core.view import COPIES, MIN_MEMBERS
 from mesi_cache.node.lifecycle.proof import Holders, Wait, has_proof
-from mesi_cache.storage.directory.data_dir import Identity, LockedDirectory
-from mesi_cache.storage.directory.members_file import fingerprint, membership_file, own_name
-from mesi_cache.storage.directory.ownership import give_files_to_owner, has_node_files
-from mesi_cache.storage.integrity.damage import (
+from mesi_cache.storage.damage import (
     ACCEPT_LOSS_FILE,
     DamageError,
     describe_remedy,
     fresh_start,
 )
+from mesi_cache.storage.directory.data_dir import Identity, LockedDirectory
+from mesi_cache.storage.directory.members_file import fingerprint, membership_file, own_name
 from mesi_cache.storage.integrity.inspection import Contents, inspect_for
 from mesi_cache.storage.integrity.salvage import discard_data, salvage
 from mesi_cache.storage.main_memory import MainMemory
+from mesi_cache.storage.ownership import give_files_to_owner, has_node_files
 from mesi_cache.vendor.nodekit.config.errors import DirectoryError
 from mesi_cache.vendor.nodekit.lifecycle.directory import DirectoryFacts
 from mesi_cache.vendor.nodekit.lifecycle.disk.errors import is_busy

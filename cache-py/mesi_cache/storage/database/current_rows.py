@@ -12,10 +12,10 @@ import threading
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from contextlib import contextmanager
 
+from mesi_cache.storage.damage import DamageError
 from mesi_cache.storage.database import row_checksums
 from mesi_cache.storage.database.fingerprints import Fingerprints
 from mesi_cache.storage.database.row_checksums import RecordRow, Row
-from mesi_cache.storage.integrity.damage import DamageError
 
 TOTAL_NAME = "checksum_total"  # The row of the table `about` that holds the sum.
 # A running node answers no request from the other tables.

@@ -9,8 +9,8 @@ from contextlib import closing, contextmanager
 from pathlib import Path
 
 from mesi_cache.config import ConfigError
+from mesi_cache.storage.damage import DamageError, database_files
 from mesi_cache.storage.database import current_rows, row_checksums
-from mesi_cache.storage.integrity.damage import DamageError, database_files
 from mesi_cache.vendor.nodekit.lifecycle.disk.errors import SQLITE_ERRORS, indicates_damage, is_busy
 from mesi_cache.vendor.nodekit.system.sqlite import connect_read_only
 

@@ -9,11 +9,11 @@ from concurrent.futures import ThreadPoolExecutor
 from functools import partial
 from pathlib import Path
 
+from mesi_cache.storage.damage import describe_damage
 from mesi_cache.storage.database import sqlite_schema as sql
 from mesi_cache.storage.database.database_check import DATABASE_ERRORS, is_damage
 from mesi_cache.storage.database.free_space import DiskSpace
 from mesi_cache.storage.database.sqlite_store import SqliteFile, raise_if_busy
-from mesi_cache.storage.integrity.damage import describe_damage
 from mesi_cache.storage.store import (
     KeySelector,
     LastUses,

@@ -7,10 +7,10 @@ from itertools import batched
 from pathlib import Path
 from typing import NamedTuple
 
+from mesi_cache.storage.damage import DamageError
 from mesi_cache.storage.database import row_checksums
 from mesi_cache.storage.database.database_check import DATABASE_ERRORS, is_damage, open_read_only
 from mesi_cache.storage.database.row_checksums import CheckedTable, Row
-from mesi_cache.storage.integrity.damage import DamageError
 
 _CHUNK_KEYS = 64
 

@@ -21,7 +21,7 @@ from typing import Any
 
 import msgspec
 
-from mesi_cache.storage.integrity.damage import DamageError
+from mesi_cache.storage.damage import DamageError
 from mesi_cache.storage.store import PAGE_SIZE, KeySelector, take_page
 
 type Row = tuple[Any, ...]

@@ -27,6 +27,7 @@ from mesi_cache.config import ConfigError
 from mesi_cache.core.directory.idempotency import IdempotencyRow
 from mesi_cache.core.records import Outcome, Record
 from mesi_cache.storage import legacy
+from mesi_cache.storage.damage import DamageError, LostFileError
 from mesi_cache.storage.database import free_space, row_checksums
 from mesi_cache.storage.database import sqlite_schema as sql
 from mesi_cache.storage.database.current_rows import TOTAL_NAME, CurrentRows, verify_total
@@ -35,10 +36,9 @@ from mesi_cache.storage.database.database_check import (
     schema_checksum,
 )
 from mesi_cache.storage.database.free_space import ROW_WAL_BYTES
-from mesi_cache.storage.directory.disk_reserve import DISK_FULL
-from mesi_cache.storage.integrity.damage import DamageError, LostFileError
 from mesi_cache.storage.origin.origin_address import is_same_origin
 from mesi_cache.storage.store import (
+    DISK_FULL,
     EXPIRY_GRACE_MS,
     LAST_RESERVED_KEY,
     MAX_TOMBSTONES,

@@ -9,5 +9,4 @@ Read the modules in this order:
     replication_file.py  `replication.json`, with the view and the votes.
     disk_reserve.py      Reserves space for a full disk.
     disk_probe.py        Measures the duration of a sync.
-    ownership.py         Transfers root's files to the directory's owner.
 """

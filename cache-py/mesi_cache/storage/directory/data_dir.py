@@ -10,8 +10,8 @@ from pathlib import Path
 
 import msgspec
 
-from mesi_cache.storage.directory.ownership import create_directory
-from mesi_cache.storage.integrity.damage import set_aside
+from mesi_cache.storage.damage import set_aside
+from mesi_cache.storage.ownership import create_directory
 from mesi_cache.vendor.nodekit.config.errors import DirectoryError
 from mesi_cache.vendor.nodekit.config.settings import ConfigError
 from mesi_cache.vendor.nodekit.system import data_dir

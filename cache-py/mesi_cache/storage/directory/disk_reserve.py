@@ -11,7 +11,6 @@ from pathlib import Path
 from mesi_cache.vendor.nodekit.lifecycle.disk.space import ReserveFile
 from mesi_cache.vendor.nodekit.system.files import try_unlink
 
-DISK_FULL = "the disk is full"
 WRITE_RESERVE_BYTES = 1 << 20
 STARTUP_RESERVE_BYTES = 1 << 18
 

@@ -14,7 +14,7 @@ from pathlib import Path
 import msgspec
 
 from mesi_cache.config import Config
-from mesi_cache.core.membership.members import Members, initial_members
+from mesi_cache.core.members import Members, initial_members
 from mesi_cache.storage import legacy
 from mesi_cache.storage.directory.data_dir import Identity
 from mesi_cache.storage.directory.mirrored_file import MirroredFile

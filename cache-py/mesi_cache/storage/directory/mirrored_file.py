@@ -12,7 +12,7 @@ from typing import Any, NamedTuple
 
 import msgspec
 
-from mesi_cache.storage.integrity.damage import (
+from mesi_cache.storage.damage import (
     DamageError,
     LostFileError,
     describe_damage,

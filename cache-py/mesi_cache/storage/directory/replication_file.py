@@ -12,8 +12,8 @@ import msgspec
 from msgspec.structs import replace
 
 from mesi_cache.config import Config
-from mesi_cache.core.replication.state import DataLoss, ViewState
-from mesi_cache.core.replication.view import COPIES
+from mesi_cache.core.view import COPIES
+from mesi_cache.core.view_state import DataLoss, ViewState
 from mesi_cache.storage.directory.mirrored_file import MirroredFile
 from mesi_cache.vendor.nodekit.system.threads import ExitSafeExecutor
 

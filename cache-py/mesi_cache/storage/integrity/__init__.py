@@ -14,9 +14,9 @@ cache-py/docs/reference.md lists the damage that these checks detect late or not
 
 Read the modules in this order:
 
-    damage.py       The errors, and the remedies that their messages name.
     inspection.py   Verifies all files at a start.
-    scan.py         Keeps verifying the files while the node runs.
     salvage.py      Gives up damaged files, or keeps their intact records.
     examination.py  Runs the inspection and the salvage for `doctor`.
+
+`node/file_scan.py` keeps verifying the files while the node runs.
 """

@@ -6,14 +6,14 @@ from pathlib import Path
 from msgspec.structs import replace
 
 from mesi_cache.storage import legacy
-from mesi_cache.storage.directory.data_dir import Identity
-from mesi_cache.storage.directory.epoch_file import epoch_record_file
-from mesi_cache.storage.integrity.damage import (
+from mesi_cache.storage.damage import (
     START_NEW_CLUSTER,
     DamageError,
     describe_unaccepted_loss,
     salvage_command,
 )
+from mesi_cache.storage.directory.data_dir import Identity
+from mesi_cache.storage.directory.epoch_file import epoch_record_file
 from mesi_cache.storage.integrity.inspection import inspect
 from mesi_cache.storage.integrity.salvage import preview_salvage, salvage
 from mesi_cache.vendor.nodekit.lifecycle.doctor import Findings

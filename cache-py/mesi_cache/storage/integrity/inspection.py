@@ -14,8 +14,9 @@ from pathlib import Path
 import msgspec
 
 from mesi_cache.config import Config, ConfigError
-from mesi_cache.core.replication.state import DataLoss, LossKind
-from mesi_cache.core.replication.view import MIN_MEMBERS
+from mesi_cache.core.view import MIN_MEMBERS
+from mesi_cache.core.view_state import DataLoss, LossKind
+from mesi_cache.storage.damage import DamageError, describe_damage
 from mesi_cache.storage.database import database_check
 from mesi_cache.storage.database.intact_rows import read_intact_rows
 from mesi_cache.storage.directory.epoch_file import EpochRecord, epoch_record_file
@@ -31,7 +32,6 @@ from mesi_cache.storage.directory.replication_file import (
     StoredReplication,
     stored_replication_file,
 )
-from mesi_cache.storage.integrity.damage import DamageError, describe_damage
 from mesi_cache.storage.log.log_reader import LogContents, list_segments, read_log
 from mesi_cache.storage.log.progress_file import Progress, read_progress
 from mesi_cache.storage.store import LogStart

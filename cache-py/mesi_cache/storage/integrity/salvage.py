@@ -17,14 +17,14 @@ from pathlib import Path
 from msgspec.structs import replace
 
 from mesi_cache.config import ConfigError
-from mesi_cache.core.replication.state import UNKNOWN_LOSS, DataLoss, LossKind, ViewState
-from mesi_cache.core.replication.view import COPIES
+from mesi_cache.core.view import COPIES
+from mesi_cache.core.view_state import UNKNOWN_LOSS, DataLoss, LossKind, ViewState
+from mesi_cache.storage.damage import database_files, set_aside, set_database_aside
 from mesi_cache.storage.database.current_rows import TOTAL_NAME
 from mesi_cache.storage.database.intact_rows import RowCounts, read_intact_rows
 from mesi_cache.storage.database.sqlite_schema import SCHEMA
 from mesi_cache.storage.directory.epoch_file import epoch_record_file
 from mesi_cache.storage.directory.replication_file import StoredReplication, stored_replication_file
-from mesi_cache.storage.integrity.damage import database_files, set_aside, set_database_aside
 from mesi_cache.storage.integrity.inspection import Contents
 from mesi_cache.storage.log.log_reader import (
     list_segments,

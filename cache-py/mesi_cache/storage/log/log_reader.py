@@ -8,7 +8,7 @@ from pathlib import Path
 import msgspec
 
 from mesi_cache.core.records import LogEntry
-from mesi_cache.storage.integrity.damage import DamageError, describe_damage
+from mesi_cache.storage.damage import DamageError, describe_damage
 from mesi_cache.storage.store import LogStart
 from mesi_cache.vendor.nodekit.lifecycle.disk.errors import indicates_damage
 

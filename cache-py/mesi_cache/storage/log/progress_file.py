@@ -15,7 +15,7 @@ from io import FileIO
 from pathlib import Path
 from typing import NamedTuple
 
-from mesi_cache.storage.integrity.damage import LostFileError
+from mesi_cache.storage.damage import LostFileError
 from mesi_cache.vendor.nodekit.lifecycle.disk.errors import indicates_damage, indicates_full_disk
 from mesi_cache.vendor.nodekit.lifecycle.disk.file_watch import is_lost
 from mesi_cache.vendor.nodekit.peers.cluster_clock import HostClocks

@@ -18,9 +18,8 @@ from pathlib import Path
 import msgspec
 
 from mesi_cache.core.records import LogEntry
+from mesi_cache.storage.damage import LostFileError
 from mesi_cache.storage.directory.disk_reserve import DiskReserve
-from mesi_cache.storage.directory.ownership import give_files_to_owner
-from mesi_cache.storage.integrity.damage import LostFileError
 from mesi_cache.storage.log.log_reader import (
     LogContents,
     list_segments,
@@ -28,6 +27,7 @@ from mesi_cache.storage.log.log_reader import (
     segment_path,
 )
 from mesi_cache.storage.log.progress_file import ProgressFile
+from mesi_cache.storage.ownership import give_files_to_owner
 from mesi_cache.storage.store import LogStart
 from mesi_cache.vendor.nodekit.lifecycle.disk.errors import indicates_full_disk
 from mesi_cache.vendor.nodekit.lifecycle.disk.file_watch import is_lost

@@ -16,13 +16,8 @@ from mesi_cache.storage.log.commit_log import CommitLog, wait_and_clear
 from mesi_cache.storage.log.log_reader import LogContents
 from mesi_cache.storage.records.read_cache import ReadCache
 from mesi_cache.storage.records.unsaved import UnsavedWrites
-from mesi_cache.storage.store import (
-    DiskFullError,
-    LogStart,
-    StorageListener,
-    Store,
-    StoreUnavailableError,
-)
+from mesi_cache.storage.store import DiskFullError, LogStart, StorageListener, StoreUnavailableError
+from mesi_cache.storage.store_factory import Store
 
 log = logging.getLogger(__name__)
 

@@ -12,13 +12,8 @@ from mesi_cache.core.records import ABSENT, Record
 from mesi_cache.storage.records.checkpoints import Checkpointer
 from mesi_cache.storage.records.read_cache import ReadCache
 from mesi_cache.storage.records.unsaved import UnsavedWrites
-from mesi_cache.storage.store import (
-    LoadResult,
-    MemoryStore,
-    Store,
-    StoreUnavailableError,
-    first_keys,
-)
+from mesi_cache.storage.store import LoadResult, MemoryStore, StoreUnavailableError, first_keys
+from mesi_cache.storage.store_factory import Store
 from mesi_cache.vendor.nodekit.system.tasks import BackgroundTasks
 
 MAX_CONCURRENT_LOADS = 8  # A few loads are enough to hide a remote store's latency.

@@ -10,15 +10,15 @@ from pathlib import Path
 import msgspec
 
 from mesi_cache.config import ConfigError
+from mesi_cache.storage.damage import set_aside
 from mesi_cache.storage.database.file_store import FileStore
-from mesi_cache.storage.directory.disk_reserve import DISK_FULL
-from mesi_cache.storage.directory.ownership import give_files_to_owner
-from mesi_cache.storage.integrity.damage import set_aside
 from mesi_cache.storage.log.commit_log import CommitLog
+from mesi_cache.storage.ownership import give_files_to_owner
 from mesi_cache.storage.records.checkpoints import STORE_RETRY_S, Checkpointer
 from mesi_cache.storage.records.read_cache import ReadCache
 from mesi_cache.storage.records.unsaved import UnsavedWrites
-from mesi_cache.storage.store import KeySelector, LastUses, Store, StoreUnavailableError
+from mesi_cache.storage.store import DISK_FULL, KeySelector, LastUses, StoreUnavailableError
+from mesi_cache.storage.store_factory import Store
 from mesi_cache.vendor.nodekit.observability.logs import RateLimitedLogger
 
 log = logging.getLogger(__name__)

@@ -13,11 +13,11 @@ from mesi_cache.storage.store import (
     LogStart,
     SaveBatch,
     SizeChange,
-    Store,
     TimeSource,
     ValueInfo,
     value_info,
 )
+from mesi_cache.storage.store_factory import Store
 
 
 class UnsavedWrites:

@@ -7,7 +7,7 @@ from cache_support.replicated_cluster import LEASE_MS, ReplicatedCluster
 from mesi_cache.core.messages import FetchAck, Replicate
 from mesi_cache.core.records import Incr, Outcome, Write
 from mesi_cache.core.replication.controller import NO_HOLDER, NO_MAJORITY
-from mesi_cache.core.replication.messages import CopyStage, Heartbeat
+from mesi_cache.core.replication_messages import CopyStage, Heartbeat
 from mesi_cache.core.step import Found, Response, Step, Unavailable, WriteResult
 
 

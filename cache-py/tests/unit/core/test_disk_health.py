@@ -5,13 +5,13 @@ from collections.abc import Sequence
 import pytest
 from msgspec.structs import replace
 
-from mesi_cache.core.membership.members import initial_members
+from mesi_cache.core.members import initial_members
 from mesi_cache.core.replication.disk_health import DiskFault, DiskPolicy, EvictionPolicy
 from mesi_cache.core.replication.leases import MemberLeases
-from mesi_cache.core.replication.messages import CopyStage, DiskStatus, Heartbeat, Withdrawal
 from mesi_cache.core.replication.planner import plan_view
-from mesi_cache.core.replication.view import View
+from mesi_cache.core.replication_messages import CopyStage, DiskStatus, Heartbeat, Withdrawal
 from mesi_cache.core.step import Step
+from mesi_cache.core.view import View
 
 NAMES = ("a", "b", "c")
 SETTLED = View(2, 0, NAMES, 2, (), dict.fromkeys(NAMES, 1))

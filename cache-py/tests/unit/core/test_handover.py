@@ -5,8 +5,8 @@ one. A node's *epoch* increases when it adopts a member list that moves keys.
 """
 
 from cache_support.manual_network import LEASE_MS, ManualNetwork
+from mesi_cache.core.members import Members, initial_members
 from mesi_cache.core.membership.change import Membership
-from mesi_cache.core.membership.members import Members, initial_members
 from mesi_cache.core.messages import (
     GetM,
     Grant,

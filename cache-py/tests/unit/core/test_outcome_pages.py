@@ -6,10 +6,10 @@ import pytest
 from cache_support.replicated_cluster import Event, ReplicatedCluster
 from mesi_cache.core import outcome_pages
 from mesi_cache.core.machine import Machine
-from mesi_cache.core.membership.members import Members
+from mesi_cache.core.members import Members
 from mesi_cache.core.messages import OutcomesRequest, OutcomesResponse, RecordRequest
 from mesi_cache.core.records import Incr, Outcome
-from mesi_cache.core.replication.messages import CopyOutcomes
+from mesi_cache.core.replication_messages import CopyOutcomes
 from mesi_cache.core.settings import Settings
 from mesi_cache.core.step import Step
 

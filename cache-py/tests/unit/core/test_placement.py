@@ -4,9 +4,9 @@ from itertools import combinations, permutations
 
 import pytest
 
-from mesi_cache.core.membership.members import initial_members
+from mesi_cache.core.members import initial_members
 from mesi_cache.core.placement import Placement
-from mesi_cache.core.replication.view import View, ViewPlacement
+from mesi_cache.core.view import View, ViewPlacement
 
 KEYS = ["", "\x00claim", "kunci-\u00e9", *(f"key{number}" for number in range(200))]
 

@@ -16,7 +16,7 @@ from mesi_cache.core.messages import (
     Replicate,
 )
 from mesi_cache.core.records import LogEntry, Outcome, Record
-from mesi_cache.core.replication.messages import Replicated
+from mesi_cache.core.replication_messages import Replicated
 from mesi_cache.core.step import Missing, Step
 from mesi_cache.node.commit_queue import MAX_QUEUED_STEPS, CommitQueue
 

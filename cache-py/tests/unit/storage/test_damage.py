@@ -10,11 +10,11 @@ import pytest
 from mesi_cache.config import ConfigError
 from mesi_cache.core.records import Record
 from mesi_cache.storage import legacy
+from mesi_cache.storage.damage import DamageError, describe_damage
 from mesi_cache.storage.database import database_check, row_checksums
 from mesi_cache.storage.database.sqlite_store import SqliteFile
 from mesi_cache.storage.directory.epoch_file import EpochRecord
 from mesi_cache.storage.directory.mirrored_file import MirroredFile
-from mesi_cache.storage.integrity.damage import DamageError, describe_damage
 from mesi_cache.storage.integrity.inspection import inspect
 from mesi_cache.storage.integrity.salvage import salvage
 from mesi_cache.storage.store import SaveBatch

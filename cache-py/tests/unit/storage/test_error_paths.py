@@ -11,12 +11,12 @@ import pytest
 
 from mesi_cache.config import ConfigError
 from mesi_cache.core.records import LogEntry, Outcome, Record
+from mesi_cache.storage.damage import DamageError
 from mesi_cache.storage.database import database_check
 from mesi_cache.storage.database.file_store import SqliteStore
 from mesi_cache.storage.database.sqlite_store import SqliteFile
 from mesi_cache.storage.directory.data_dir import Identity, LockedDirectory
 from mesi_cache.storage.directory.epoch_file import EpochRecord, epoch_record_file
-from mesi_cache.storage.integrity.damage import DamageError
 from mesi_cache.storage.integrity.inspection import inspect
 from mesi_cache.storage.log.log_reader import list_segments, read_intact_frames, read_log
 from mesi_cache.storage.log.progress_file import PROGRESS_FILE, read_progress

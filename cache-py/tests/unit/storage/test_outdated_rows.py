@@ -8,9 +8,9 @@ from pathlib import Path
 import pytest
 
 from mesi_cache.core.records import Record
+from mesi_cache.storage.damage import DamageError
 from mesi_cache.storage.database import database_check, row_checksums
 from mesi_cache.storage.database.sqlite_store import SqliteFile
-from mesi_cache.storage.integrity.damage import DamageError
 from mesi_cache.storage.store import SaveBatch
 
 OLD = {"changed": Record(b"1", 1, 1), "pruned": Record(b"1", 1), "same": Record(b"1", 1)}

@@ -33,9 +33,9 @@ from mesi_cache.storage.store import (
     LoadResult,
     MemoryStore,
     SaveBatch,
-    Store,
     StoreUnavailableError,
 )
+from mesi_cache.storage.store_factory import Store
 
 NOW_MS = 1_700_000_000_000.0
 

@@ -13,10 +13,10 @@ import pytest
 
 from mesi_cache.core.records import Record
 from mesi_cache.storage import legacy
+from mesi_cache.storage.damage import DamageError
 from mesi_cache.storage.database import database_check, row_checksums, sqlite_schema
 from mesi_cache.storage.database.free_space import DiskSpace
 from mesi_cache.storage.database.sqlite_store import SqliteFile
-from mesi_cache.storage.integrity.damage import DamageError
 from mesi_cache.storage.store import SaveBatch
 from mesi_cache.vendor.nodekit.config.errors import DirectoryError
 

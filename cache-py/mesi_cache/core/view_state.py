@@ -4,8 +4,8 @@ from enum import StrEnum
 
 import msgspec
 
-from mesi_cache.core.replication.messages import NO_BALLOT, Ballot
-from mesi_cache.core.replication.view import View
+from mesi_cache.core.replication_messages import NO_BALLOT, Ballot
+from mesi_cache.core.view import View
 
 UNKNOWN_LOSS = 1 << 40  # The size of a loss that cannot be measured, but has left some records.
 

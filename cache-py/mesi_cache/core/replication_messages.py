@@ -1,6 +1,6 @@
 """The messages of failure detection, view agreement and replication.
 
-`view.py` defines the terms. As in `core/messages.py`, any message may be lost, duplicated, delayed
+`view.py` defines the terms. As in `messages.py`, any message may be lost, duplicated, delayed
 or reordered, and the tags and the order of the fields are part of the peer protocol. `Replicate`
 is defined there, because it carries messages of the coherence protocol.
 """
@@ -10,7 +10,7 @@ from enum import IntEnum
 import msgspec
 
 from mesi_cache.core.outcome_pages import AppliedRows, IdempotencyRows, OutcomeCursor
-from mesi_cache.core.replication.view import View
+from mesi_cache.core.view import View
 
 type Ballot = tuple[int, str]  # A round number, and the proposer's name to break ties.
 NO_BALLOT: Ballot = (0, "")

@@ -4,7 +4,7 @@ from collections.abc import Sequence
 from pathlib import Path
 
 from mesi_cache.config import Config
-from mesi_cache.storage.directory.ownership import give_files_to_owner
+from mesi_cache.storage.ownership import give_files_to_owner
 from mesi_cache.vendor.nodekit.lifecycle.disk.errors import redact_stored_text
 from mesi_cache.vendor.nodekit.lifecycle.set_aside import set_aside as move_aside
 from mesi_cache.vendor.nodekit.system import remedies

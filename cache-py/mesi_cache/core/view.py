@@ -21,7 +21,7 @@ from functools import cached_property
 
 import msgspec
 
-from mesi_cache.core.membership.members import Members
+from mesi_cache.core.members import Members
 from mesi_cache.core.placement import MAX_CACHED_KEYS, Placement
 
 COPIES = 2  # A home and one backup.
