@@ -13,7 +13,7 @@ from contextlib import closing
 from mesi_cache import config
 from mesi_cache.api.member import Member, open_member
 from mesi_cache.node.lifecycle.resources import MemberResources
-from mesi_cache.storage.database.sqlite_store import SqliteFile
+from mesi_cache.storage.database.sqlite_file import SqliteFile
 from mesi_cache.vendor.nodekit.observability import logs
 from mesi_cache.vendor.nodekit.observability.health_log import HealthLog
 from mesi_cache.vendor.nodekit.system import process

@@ -12,7 +12,7 @@ These formats have their reader here:
 For the others, the reader is one branch of the code for the current format:
 
     0.1.0         Fingerprints of idempotent operations       `IdempotencyKey.for_operation`
-    0.1.0         Values in Redis without their TTL           `SqliteFile.is_from_first_release`
+    0.1.0         Values in Redis without their TTL           `OriginFile.is_from_first_release`
     Up to 0.2.0   Digests of an origin's exact text           `origin.origins.known_digests`
     Up to 0.2.0   No `replication.json`                       `ReplicationFile`
     Up to 0.2.0   Outcomes without their key                  `core/directory/outcomes.py`

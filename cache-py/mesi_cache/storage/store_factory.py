@@ -6,8 +6,9 @@ from pathlib import Path
 
 from mesi_cache.config import Config, split_tls_files
 from mesi_cache.storage.database.file_store import SqliteStore
-from mesi_cache.storage.database.sqlite_store import SqliteFile
+from mesi_cache.storage.database.sqlite_file import SqliteFile
 from mesi_cache.storage.origin.origin_address import namespace
+from mesi_cache.storage.origin.origin_file import OriginFile
 from mesi_cache.storage.origin.origin_store import OriginStore
 from mesi_cache.storage.origin.origins import HttpOrigin
 from mesi_cache.storage.origin.redis_origin import RedisOrigin
@@ -67,7 +68,7 @@ def open_store(
     name = url.rpartition("@")[2]  # Strip any password.
     return OriginStore(
         origin_class(url, config.max_body_bytes, tls_files),
-        SqliteFile(
+        OriginFile(
             path,
             me,
             name,

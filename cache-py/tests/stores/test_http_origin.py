@@ -14,8 +14,8 @@ from aiohttp.test_utils import TestServer
 
 from mesi_cache.core.records import Record
 from mesi_cache.core.stored_form import UNREADABLE, wrap_bytes
-from mesi_cache.storage.database.sqlite_store import OriginVersion, SqliteFile
 from mesi_cache.storage.origin.origin_address import is_same_origin
+from mesi_cache.storage.origin.origin_file import OriginFile, OriginVersion
 from mesi_cache.storage.origin.origin_store import OriginStore
 from mesi_cache.storage.origin.origins import HttpOrigin
 from mesi_cache.storage.store import SaveBatch
@@ -65,16 +65,16 @@ def origin() -> WebOrigin:
 
 
 @pytest.fixture
-def file(tmp_path: Path, request: pytest.FixtureRequest) -> SqliteFile:
+def file(tmp_path: Path, request: pytest.FixtureRequest) -> OriginFile:
     """Open a new database, or the one in the archive that the test passes as a parameter."""
     if archive_name := getattr(request, "param", None):
         shutil.unpack_archive(Path(__file__).parents[1] / "fixtures" / archive_name, tmp_path)
-    return SqliteFile(tmp_path / "memory.db", "me", "origin")
+    return OriginFile(tmp_path / "memory.db", "me", "origin")
 
 
 @pytest.fixture
 async def store(
-    origin: WebOrigin, file: SqliteFile, monkeypatch: pytest.MonkeyPatch
+    origin: WebOrigin, file: OriginFile, monkeypatch: pytest.MonkeyPatch
 ) -> AsyncIterator[OriginStore]:
     monkeypatch.setattr("mesi_cache.storage.origin.origins.MAX_VALUE_BYTES", 5000)
     app = web.Application()
@@ -124,7 +124,7 @@ async def test_expiry_spares_a_concurrent_foreign_write(
 
 
 async def test_digest_of_earlier_release_is_recognized(
-    store: OriginStore, origin: WebOrigin, file: SqliteFile
+    store: OriginStore, origin: WebOrigin, file: OriginFile
 ) -> None:
     origin.values["k"], expires_ms = VALUE, in_ms(3000)
     exact_digest = blake2b(VALUE, digest_size=16).digest()

@@ -15,7 +15,7 @@ from cache_support.origin_servers import WebDav, needs_nginx, nginx_origin
 from mesi_cache import CacheClient, CacheNode, CacheUnavailable, blocking
 from mesi_cache.core.records import Record
 from mesi_cache.core.stored_form import MAX_BATCH
-from mesi_cache.storage.database.sqlite_store import SqliteFile
+from mesi_cache.storage.origin.origin_file import OriginFile
 from mesi_cache.storage.origin.origin_store import OriginStore
 from mesi_cache.storage.origin.origins import HttpOrigin
 from mesi_cache.storage.store import EXPIRY_GRACE_MS, SaveBatch, StoreUnavailableError
@@ -145,7 +145,7 @@ async def test_unsafe_keys_of_the_last_release_never_reach_the_origin(
     now_ms = int(time.time() * 1000)
     later_ms = now_ms + 1000 + 2 * EXPIRY_GRACE_MS
     pending = {"../private/new": Record(b"1", 1), "user//7": Record(None, 2)}
-    file, earlier_origin = SqliteFile(tmp_path / "memory.db", "me", "origin"), FakeOrigin()
+    file, earlier_origin = OriginFile(tmp_path / "memory.db", "me", "origin"), FakeOrigin()
     earlier_origin.failing_keys = set(pending)
     with ThreadPoolExecutor(1) as thread:
         records = [*pending.items(), ("user/./7", Record(b'"a"', 1, now_ms + 1000))]

@@ -13,7 +13,7 @@ import pytest
 
 from cache_support.origin_servers import needs_redis, redis_command, redis_server
 from mesi_cache.core.records import Record
-from mesi_cache.storage.database.sqlite_store import SqliteFile
+from mesi_cache.storage.origin.origin_file import OriginFile
 from mesi_cache.storage.origin.origin_store import OriginStore
 from mesi_cache.storage.origin.origins import OriginValue, OriginWrite
 from mesi_cache.storage.origin.redis_origin import RedisOrigin
@@ -40,7 +40,7 @@ type Threads = tuple[ThreadPoolExecutor, ThreadPoolExecutor]
 def _open_store(
     path: Path, url: str, threads: Threads, *, keeps_copies: bool = False
 ) -> OriginStore:
-    file = SqliteFile(path, "me", "redis")
+    file = OriginFile(path, "me", "redis")
     return OriginStore(
         RedisOrigin(url, 1000), file, *threads, owner="me", keeps_copies=keeps_copies
     )

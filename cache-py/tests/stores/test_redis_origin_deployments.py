@@ -13,7 +13,7 @@ import pytest
 from cache_support.origin_servers import REDIS, needs_redis, redis_command, redis_server
 from mesi_cache import CacheNode, ConfigError
 from mesi_cache.core.records import Record
-from mesi_cache.storage.database.sqlite_store import SqliteFile
+from mesi_cache.storage.origin.origin_file import OriginFile
 from mesi_cache.storage.origin.origin_store import OriginStore
 from mesi_cache.storage.origin.origins import OriginValue, OriginWrite, digest
 from mesi_cache.storage.origin.redis_origin import RedisOrigin
@@ -70,7 +70,7 @@ async def test_backlog_drains_over_a_slow_link(tmp_path: Path) -> None:
         proxy.bytes_per_s = 4e6
         records = [(f"k{n}", Record(b'"%s"' % (b"x" * 100_000), 1)) for n in range(100)]
         with ThreadPoolExecutor(1) as thread:
-            store = OriginStore(origin, SqliteFile(tmp_path / "m.db", "me", "r"), thread, thread)
+            store = OriginStore(origin, OriginFile(tmp_path / "m.db", "me", "r"), thread, thread)
             await store.save(SaveBatch(records, [], [], time.time() * 1000))
             assert store.pending_count == 0
         await store.stop()

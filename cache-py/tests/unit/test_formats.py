@@ -44,9 +44,9 @@ from mesi_cache.core.records import IdempotencyKey, Record
 from mesi_cache.core.sequence import first_sequence
 from mesi_cache.node.lifecycle.resources import identity
 from mesi_cache.storage import store_factory
-from mesi_cache.storage.database.sqlite_store import SqliteFile
 from mesi_cache.storage.directory.data_dir import LockedDirectory
 from mesi_cache.storage.main_memory import MainMemory
+from mesi_cache.storage.origin.origin_file import OriginFile
 from mesi_cache.storage.origin.origin_store import OriginStore
 from mesi_cache.storage.store import LoadResult
 
@@ -197,7 +197,7 @@ async def test_stored_markers_detect_origin_rollback(tmp_path: Path, keeps_copie
     snapshot = json.loads((tmp_path / "snapshot.json").read_text("utf-8"))
     origin = FakeOrigin({key: value.encode() for key, value in snapshot["values"].items()})
     origin.marker = snapshot["mark"]
-    file = SqliteFile(tmp_path / "memory.db", "me", "fake")
+    file = OriginFile(tmp_path / "memory.db", "me", "fake")
     with ThreadPoolExecutor(1) as reader, ThreadPoolExecutor(1) as writer:
         store = OriginStore(origin, file, reader, writer, keeps_copies=keeps_copies)
         records_by_key = await store.load(["k", "gone", "same"])

@@ -1,7 +1,7 @@
 """The rules that decide which view should follow the current one.
 
-`core/view.py` defines the terms. A proposal may be chosen long after it was made, so each rule relies
-for safety only on facts that stay true for as long as the current view lasts.
+`core/view.py` defines the terms. A proposal may be chosen long after it was made, so each rule
+relies for safety only on facts that stay true for as long as the current view lasts.
 
 The last holder of a key is never replaced, because an earlier holder may have an overwritten value.
 If a view makes a damaged member the only holder, that member exits. If both holders fail in the

@@ -3,7 +3,7 @@
 Read the modules in this order:
 
     sqlite_schema.py   The tables.
-    sqlite_store.py    The transactions, which block.
+    sqlite_file.py     The transactions, which block.
     file_store.py      Runs those transactions in worker threads.
     row_checksums.py   Detects a corrupt row.
     fingerprints.py    Keeps the checksum that each row must have now.

@@ -13,7 +13,7 @@ from mesi_cache.storage.damage import describe_damage
 from mesi_cache.storage.database import sqlite_schema as sql
 from mesi_cache.storage.database.database_check import DATABASE_ERRORS, is_damage
 from mesi_cache.storage.database.free_space import DiskSpace
-from mesi_cache.storage.database.sqlite_store import SqliteFile, raise_if_busy
+from mesi_cache.storage.database.sqlite_file import SqliteFile, raise_if_busy
 from mesi_cache.storage.store import (
     KeySelector,
     LastUses,
@@ -180,4 +180,4 @@ class SqliteStore(FileStore, LocalStore):
 
     async def save(self, batch: SaveBatch) -> None:
         """Store `batch` durably."""
-        await self._write(partial(self.file.save, collect_all=True), batch)
+        await self._write(self.file.save, batch)

@@ -44,12 +44,12 @@ import msgspec
 from mesi_cache.core.log_labels import label_key
 from mesi_cache.core.records import LogEntry, Record
 from mesi_cache.storage.database.file_store import FileStore
-from mesi_cache.storage.database.sqlite_store import (
-    NEVER_MS,
+from mesi_cache.storage.database.sqlite_file import NEVER_MS
+from mesi_cache.storage.origin.origin_file import (
+    OriginFile,
     OriginVersion,
     PendingWriteBack,
     SentWrite,
-    SqliteFile,
 )
 from mesi_cache.storage.origin.origins import (
     Origin,
@@ -85,10 +85,12 @@ type Values = Mapping[str, OriginValue | StoreUnavailableError | None]
 class OriginStore(FileStore):
     """A `Store` whose values are held by an `Origin`."""
 
+    file: OriginFile
+
     def __init__(
         self,
         origin: Origin,
-        file: SqliteFile,
+        file: OriginFile,
         reader: ThreadPoolExecutor,
         writer: ThreadPoolExecutor,
         *,

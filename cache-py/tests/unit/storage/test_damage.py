@@ -12,7 +12,7 @@ from mesi_cache.core.records import Record
 from mesi_cache.storage import legacy
 from mesi_cache.storage.damage import DamageError, describe_damage
 from mesi_cache.storage.database import database_check, row_checksums
-from mesi_cache.storage.database.sqlite_store import SqliteFile
+from mesi_cache.storage.database.sqlite_file import SqliteFile
 from mesi_cache.storage.directory.epoch_file import EpochRecord
 from mesi_cache.storage.directory.mirrored_file import MirroredFile
 from mesi_cache.storage.integrity.inspection import inspect
@@ -31,7 +31,7 @@ RECORDS = {
 def database(tmp_path: Path) -> Path:
     path = tmp_path / "memory.db"
     with closing(SqliteFile(path, "me", "sqlite")) as file:
-        file.save(SaveBatch(list(RECORDS.items()), [], [], 0), collect_all=True)
+        file.save(SaveBatch(list(RECORDS.items()), [], [], 0))
     Path(f"{path}-wal").unlink(missing_ok=True)  # Apple's SQLite keeps it after the checkpoint.
     return path
 

@@ -14,7 +14,7 @@ from mesi_cache.core.records import LogEntry, Outcome, Record
 from mesi_cache.storage.damage import DamageError
 from mesi_cache.storage.database import database_check
 from mesi_cache.storage.database.file_store import SqliteStore
-from mesi_cache.storage.database.sqlite_store import SqliteFile
+from mesi_cache.storage.database.sqlite_file import SqliteFile
 from mesi_cache.storage.directory.data_dir import Identity, LockedDirectory
 from mesi_cache.storage.directory.epoch_file import EpochRecord, epoch_record_file
 from mesi_cache.storage.integrity.inspection import inspect
@@ -44,7 +44,7 @@ def database(tmp_path: Path) -> Path:
     """Return the database of an intact directory that also has a log."""
     path = tmp_path / "memory.db"
     with closing(SqliteFile(path, "me", "sqlite")) as file:
-        file.save(SaveBatch(list(RECORDS.items()), [], [], 0), collect_all=True)
+        file.save(SaveBatch(list(RECORDS.items()), [], [], 0))
     Path(f"{path}-wal").unlink(missing_ok=True)  # Apple's SQLite keeps it after the checkpoint.
     filled_log(tmp_path).close()
     assert inspect(tmp_path, path, has_peers=False).inspection.condition is Condition.INTACT

@@ -22,7 +22,7 @@ from mesi_cache import config
 from mesi_cache.config import Config, ConfigError
 from mesi_cache.core.records import IdempotencyKey, Incr, LogEntry, Outcome, Record
 from mesi_cache.storage import store_factory
-from mesi_cache.storage.database.sqlite_store import SqliteFile
+from mesi_cache.storage.database.sqlite_file import SqliteFile
 from mesi_cache.storage.integrity.examination import examine
 from mesi_cache.storage.log.log_reader import read_log
 from mesi_cache.storage.log.write_log import WriteLog

@@ -10,7 +10,7 @@ import pytest
 from mesi_cache.core.records import Record
 from mesi_cache.storage.damage import DamageError
 from mesi_cache.storage.database import database_check, row_checksums
-from mesi_cache.storage.database.sqlite_store import SqliteFile
+from mesi_cache.storage.database.sqlite_file import SqliteFile
 from mesi_cache.storage.store import SaveBatch
 
 OLD = {"changed": Record(b"1", 1, 1), "pruned": Record(b"1", 1), "same": Record(b"1", 1)}
@@ -18,7 +18,7 @@ NEW = {"changed": Record(b"2", 2), "created": Record(b"2", 1)}
 
 
 def save(file: SqliteFile, records: dict[str, Record], cluster_ms: int = 0) -> None:
-    file.save(SaveBatch(list(records.items()), [], [], cluster_ms), collect_all=True)
+    file.save(SaveBatch(list(records.items()), [], [], cluster_ms))
 
 
 def export(file: SqliteFile) -> list[bytes]:

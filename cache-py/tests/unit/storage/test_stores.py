@@ -23,9 +23,11 @@ from cache_support.fake_origin import FakeOrigin
 from mesi_cache.config import ConfigError
 from mesi_cache.core.records import LogEntry, Outcome, Record
 from mesi_cache.storage import store
-from mesi_cache.storage.database import sqlite_store
+from mesi_cache.storage.database import sqlite_file
 from mesi_cache.storage.database.file_store import SqliteStore
-from mesi_cache.storage.database.sqlite_store import SqliteFile
+from mesi_cache.storage.database.sqlite_file import SqliteFile
+from mesi_cache.storage.origin import origin_file
+from mesi_cache.storage.origin.origin_file import OriginFile
 from mesi_cache.storage.origin.origin_store import OriginStore
 from mesi_cache.storage.origin.origins import OriginWrite, PutResult
 from mesi_cache.storage.store import (
@@ -72,7 +74,7 @@ async def test_collected_tombstones_raise_version_floor(
     backend: Store, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(store, "MAX_TOMBSTONES", 10)
-    monkeypatch.setattr(sqlite_store, "MAX_TOMBSTONES", 10)
+    monkeypatch.setattr(sqlite_file, "MAX_TOMBSTONES", 10)
     keys = [f"k{number}" for number in range(150)]
     for number, key in enumerate(keys):
         await save(backend, (key, Record(None, number + 1)), ("alive", Record(b"1", number + 1)))
@@ -137,7 +139,7 @@ async def test_idempotency_rows_are_kept_until_they_expire(
 def test_file_created_for_another_store_is_rejected(tmp_path: Path) -> None:
     SqliteFile(tmp_path / "m.db", "me", "sqlite").close()
     with pytest.raises(ConfigError, match="was created for sqlite, not for http://origin"):
-        SqliteFile(tmp_path / "m.db", "me", "http://origin")
+        OriginFile(tmp_path / "m.db", "me", "http://origin")
 
 
 # --- Handover ---
@@ -164,13 +166,13 @@ async def test_handover_is_complete_and_keeps_newer_records(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     monkeypatch.setattr(store, limit, 3)
-    monkeypatch.setattr(sqlite_store, "SWEEP_BATCH_SIZE", 3)
+    monkeypatch.setattr(sqlite_file, "SWEEP_BATCH_SIZE", 3)
     origin = FakeOrigin()
 
     def open_store(name: str) -> Store:
         if kind == "memory":
             return MemoryStore()
-        file = SqliteFile(tmp_path / name, name, kind)
+        file = (SqliteFile if kind == "sqlite" else OriginFile)(tmp_path / name, name, kind)
         if kind == "sqlite":
             return SqliteStore(file, *threads)
         return OriginStore(origin, file, *threads)
@@ -205,7 +207,7 @@ async def origin_store(
     tmp_path: Path, threads: tuple[ThreadPoolExecutor, ThreadPoolExecutor]
 ) -> AsyncIterator[tuple[OriginStore, FakeOrigin]]:
     origin = FakeOrigin()
-    created = OriginStore(origin, SqliteFile(tmp_path / "m.db", "me", "fake"), *threads)
+    created = OriginStore(origin, OriginFile(tmp_path / "m.db", "me", "fake"), *threads)
     yield created, origin
     created.close()
 
@@ -326,7 +328,7 @@ async def test_foreign_write_is_kept_during_late_write_window(
 async def test_late_write_from_before_crash_is_repaired(
     tmp_path: Path, threads: tuple[ThreadPoolExecutor, ThreadPoolExecutor]
 ) -> None:
-    origin, file = FakeOrigin(), SqliteFile(tmp_path / "m.db", "me", "fake")
+    origin, file = FakeOrigin(), OriginFile(tmp_path / "m.db", "me", "fake")
     log = [("k", Record(b"1", 1)), ("k", Record(b"2", 2))]
     backend = OriginStore(origin, file, *threads)
     backend.recover([LogEntry(*entry) for entry in log], may_be_sent=True)
@@ -420,7 +422,7 @@ async def test_versions_start_higher_after_disk_loss(
     origin = FakeOrigin()
     origin.homes = set()
     for directory in ("first", "second"):
-        file = SqliteFile(tmp_path / directory, "me", "fake")
+        file = OriginFile(tmp_path / directory, "me", "fake")
         backend = OriginStore(origin, file, *threads, owner="me")
         record = await load_one(backend, "k")
         fresh = await load_one(backend, "never")
@@ -468,7 +470,7 @@ def open_store(
         def open_store(
             origin: FakeOrigin, name: str = "m.db", *, keeps_copies: bool = True
         ) -> OriginStore:
-            file = stack.enter_context(closing(SqliteFile(tmp_path / name, "me", "fake")))
+            file = stack.enter_context(closing(OriginFile(tmp_path / name, "me", "fake")))
             return OriginStore(origin, file, *threads, keeps_copies=keeps_copies)
 
         yield open_store
@@ -571,8 +573,8 @@ async def test_locally_kept_tombstones_and_expired_values_are_collected(
     threads: tuple[ThreadPoolExecutor, ThreadPoolExecutor],
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    monkeypatch.setattr(sqlite_store, "MAX_TOMBSTONES", 0)
-    origin, file = FakeOrigin({"gone": b"1"}), SqliteFile(tmp_path / "m.db", "me", "fake")
+    monkeypatch.setattr(sqlite_file, "MAX_TOMBSTONES", 0)
+    origin, file = FakeOrigin({"gone": b"1"}), OriginFile(tmp_path / "m.db", "me", "fake")
     backend = OriginStore(origin, file, *threads, keeps_copies=True)
     assert await load_one(backend, "gone") == Record(b"1", 1)
     await save(backend, ("gone", Record(None, 5)), ("short", Record(b"1", 1, 1)))
@@ -614,7 +616,7 @@ async def test_long_expired_value_is_deleted_at_origin(
 async def test_origin_versions_are_bounded_and_not_reused(
     origin_store: tuple[OriginStore, FakeOrigin], monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(sqlite_store, "MAX_ORIGIN_VERSIONS", 15)
+    monkeypatch.setattr(origin_file, "MAX_ORIGIN_VERSIONS", 15)
     backend, origin = origin_store
     for number in range(80):
         await save(backend, (f"k{number}", Record(b"1", 5)))
@@ -637,9 +639,9 @@ def test_quota_error_is_recoverable(tmp_path: Path) -> None:
     resource.setrlimit(resource.RLIMIT_FSIZE, (1_000_000, original_limits[1]))
     try:
         with pytest.raises(StoreUnavailableError):
-            file.save(batch, collect_all=True)
+            file.save(batch)
     finally:
         resource.setrlimit(resource.RLIMIT_FSIZE, original_limits)
-    file.save(batch, collect_all=True)
+    file.save(batch)
     assert file.load(["k"]) == [record]
     file.close()

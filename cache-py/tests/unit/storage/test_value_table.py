@@ -16,7 +16,7 @@ from mesi_cache.storage import legacy
 from mesi_cache.storage.damage import DamageError
 from mesi_cache.storage.database import database_check, row_checksums, sqlite_schema
 from mesi_cache.storage.database.free_space import DiskSpace
-from mesi_cache.storage.database.sqlite_store import SqliteFile
+from mesi_cache.storage.database.sqlite_file import SqliteFile
 from mesi_cache.storage.store import SaveBatch
 from mesi_cache.vendor.nodekit.config.errors import DirectoryError
 
@@ -32,7 +32,7 @@ IO_COUNTERS = Path("/proc/thread-self/io")
 
 def save(file: SqliteFile, records: dict[str, Record]) -> None:
     batch = SaveBatch([*records.items()], [], [], 0, last_uses=dict.fromkeys(records, 7))
-    file.save(batch, collect_all=True)
+    file.save(batch)
 
 
 @pytest.fixture

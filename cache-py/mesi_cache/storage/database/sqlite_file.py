@@ -1,10 +1,7 @@
 """The SQLite file of a home (the node that stores a key).
 
-The file is either the backing store itself (`SqliteStore`) or holds the metadata and pending writes
-for an external origin (see `origin_store.py`). `sqlite_schema.py` describes its tables.
-
-A *marker* is an increasing number that a write-back can store at the origin after its values. It
-lets the home detect that the origin has lost writes.
+The file is the backing store itself. With an external origin, `origin/origin_file.py` extends it.
+`sqlite_schema.py` describes its tables.
 
 `SqliteFile` is called only from worker threads. It uses one connection for writing and another for
 reading, which WAL mode allows to run concurrently.
@@ -14,12 +11,13 @@ import secrets
 import sqlite3
 from bisect import bisect_right
 from collections import deque
-from collections.abc import Callable, Iterable, Iterator, Sequence
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import closing, contextmanager, suppress
-from dataclasses import dataclass, replace
+from dataclasses import replace
 from functools import partial
 from itertools import accumulate, batched, islice, takewhile
 from pathlib import Path
+from typing import NoReturn
 
 import msgspec
 
@@ -36,13 +34,11 @@ from mesi_cache.storage.database.database_check import (
     schema_checksum,
 )
 from mesi_cache.storage.database.free_space import ROW_WAL_BYTES
-from mesi_cache.storage.origin.origin_address import is_same_origin
 from mesi_cache.storage.store import (
     DISK_FULL,
     EXPIRY_GRACE_MS,
     LAST_RESERVED_KEY,
     MAX_TOMBSTONES,
-    RESERVED_PREFIX,
     SWEEP_BATCH_SIZE,
     DiskFullError,
     KeySelector,
@@ -68,58 +64,13 @@ from mesi_cache.vendor.nodekit.lifecycle.disk.file_watch import FileWatch
 from mesi_cache.vendor.nodekit.lifecycle.disk.space import measure_space
 from mesi_cache.vendor.nodekit.system import files
 
-MAX_ORIGIN_VERSIONS = 100_000
+NEVER_MS = 1 << 62  # A stored time of at least this value means that nothing is scheduled.
 # The writer thread also syncs the log, so it must not wait long for another process's lock.
 BUSY_TIMEOUT_MS = 50
 FILE_IS_BUSY = "another process has locked the SQLite file"
 # A listing verifies that no row is lost only up to this size, because that reads every checksum.
 MAX_ROWS_TO_VERIFY_LISTING = 100_000
-_MAX_PARAMETERS = 500  # Per statement, to stay below SQLite's limit.
-
-
-@dataclass(frozen=True, slots=True)
-class OriginVersion:
-    """The version and digest of a value that is stored at the origin."""
-
-    version: int
-    digest: bytes | None  # None if the key is absent.
-    expires_ms: int
-
-
-# A write that was sent to the origin: the digest of its value (b"" for a delete), and the time
-# until which it may still take effect.
-type SentWrite = tuple[bytes, int]
-
-
-@dataclass(frozen=True, slots=True)
-class PendingWriteBack:
-    """A record that is kept locally until the origin is certain to have it.
-
-    Attributes:
-        record: The record to write.
-        accepted: The origin has accepted the write. The record is still kept because an earlier
-            write that timed out may overwrite it, or because the origin may lose it.
-        attempts: The number of attempts so far, for exponential backoff.
-        retry_at_ms: Cluster time of the next attempt or check. A value of `NEVER_MS` plus the
-            write's marker means that the key is checked only when it is read.
-        sent: Earlier writes that may still reach the origin.
-    """
-
-    record: Record
-    accepted: bool
-    attempts: int
-    retry_at_ms: int
-    sent: tuple[SentWrite, ...]
-
-
-NEVER_MS = 1 << 62  # A `retry_at_ms` of at least this value means that no check is scheduled.
-# With an external origin, only these rows may be garbage collected: reserved keys, and accepted
-# writes that have no further check scheduled.
-_COLLECTIBLE = (
-    f"(key < '{chr(ord(RESERVED_PREFIX) + 1)}' OR "  # noqa: S608 - constants
-    f"(SELECT again_ms FROM owed WHERE owed.key = main_memory.key) >= {NEVER_MS})"
-)
-_sent_decoder = msgspec.msgpack.Decoder(tuple[SentWrite, ...])
+MAX_PARAMETERS = 500  # Per statement, to stay below SQLite's limit.
 
 
 class SqliteFile:
@@ -133,6 +84,7 @@ class SqliteFile:
     """
 
     is_exclusive = False
+    _collectible = "1"  # The SQL condition for the rows that garbage collection may remove.
 
     def __init__(
         self,
@@ -140,7 +92,6 @@ class SqliteFile:
         owner: str,
         store: str,
         *,
-        store_moved: bool = False,
         cluster_ms: TimeSource = unix_ms,
         on_commit: Callable[[int], None] = lambda _: None,
     ) -> None:
@@ -150,7 +101,6 @@ class SqliteFile:
             path: The database file.
             owner: The name of the member that owns the file.
             store: "sqlite", or the URL of the origin that holds the values.
-            store_moved: Whether `store` is a new address of the origin that the file was made for.
             cluster_ms: Returns the cluster time.
             on_commit: Receives `commit_count` on the writer thread, after each durable transaction.
 
@@ -165,10 +115,10 @@ class SqliteFile:
         # Ties the file to its data directory. It is "" if release 0.4.0 has added the checksums.
         self.database_id = secrets.token_hex(8)
         self._watch = FileWatch()
-        self._open(store_moved=store_moved)
+        self._open()
 
-    def _open(self, *, store_moved: bool = False) -> None:
-        path, owner, store = self.path, self._owner, self._store
+    def _open(self) -> None:
+        path, owner = self.path, self._owner
         require_access(path)
         try:
             self._writer = self._reader = self._connect()  # Keeps `close` safe if the setup fails.
@@ -193,17 +143,7 @@ class SqliteFile:
                 legacy.convert_value_table(self._writer, path, self.measure_space(path.parent))
             row_checksums.maintain_checksums(self._writer)
             self.rows = CurrentRows(self._writer)
-            self.commit_count = int(metadata.get("commits", "0"))  # See `progress_file.py`.
-            self.database_id = metadata.get("id", "")
-            self.log_start = LogStart.from_metadata(metadata)  # As of the start.
-            self._recount()
-            self._version_floor = int(metadata.get("versions_from", "0"))
-            self.is_registered = metadata.get("met") != "no"  # Registered with the origin.
-            # The first release wrote no "met" row, and did not set TTLs in Redis.
-            self.is_from_first_release = "met" not in metadata
-            self.marker = int(metadata.get("mark", "0"))  # The last marker sent to the origin.
-            self._has_origin = store != "sqlite"
-            self.next_sweep_ms = self._query_next_sweep_ms()
+            self._load_state(metadata)
             self._writer.execute(f"PRAGMA busy_timeout={BUSY_TIMEOUT_MS}")
             self._reader = self._connect()
             if self.is_exclusive:  # The inspection can leave this file behind.
@@ -212,27 +152,28 @@ class SqliteFile:
         except sqlite3.Error as e:
             raise ConfigError(f"--store: {path}: {e}") from e
         if metadata["owner"] != owner:
-            self.close()
-            raise DirectoryError(f"--store: {path} belongs to {metadata['owner']}, not to {owner}")
-        if not is_same_origin(metadata["store"], store):
-            can_move = "sqlite" not in (metadata["store"], store)
-            if not (can_move and store_moved):
-                self.close()
-                hint = ": if that is the same store at a new address, add --store_moved"
-                raise DirectoryError(
-                    f"--store: {path} was created for {metadata['store']}, not for {store}"
-                    f"{hint if can_move else ''}"
-                )
-            with self._transaction():
-                self._writer.execute("REPLACE INTO about VALUES ('store', ?)", (store,))
+            self._reject(f"belongs to {metadata['owner']}, not to {owner}")
+        if metadata["store"] != self._store:
+            self._handle_other_store(metadata["store"])
+
+    def _handle_other_store(self, recorded: str) -> None:
+        self._reject(f"was created for {recorded}, not for {self._store}")
+
+    def _reject(self, problem: str) -> NoReturn:
+        self.close()
+        raise DirectoryError(f"--store: {self.path} {problem}")
+
+    def _load_state(self, metadata: Mapping[str, str]) -> None:
+        """Set the attributes that follow from the file. `metadata` is its table `about`."""
+        self.commit_count = int(metadata.get("commits", "0"))  # See `progress_file.py`.
+        self.database_id = metadata.get("id", "")
+        self.log_start = LogStart.from_metadata(metadata)  # As of the start.
+        self._version_floor = int(metadata.get("versions_from", "0"))
+        self.next_sweep_ms = self._query_next_sweep_ms()
+        self._recount()
 
     def _recount(self) -> None:
         self._tombstone_count = self._select_integer(sql.COUNT_TOMBSTONES)
-        self._origin_version_count = self._select_integer(sql.COUNT_ORIGIN_VERSIONS)
-        self.pending_count = self._select_integer(
-            sql.COUNT_PENDING
-        )  # Not yet accepted by the origin.
-        self.next_retry_ms = self._select_integer(sql.NEXT_RETRY_MS)
 
     def _connect(self) -> sqlite3.Connection:
         uri = f"{self.path.absolute().as_uri()}?vfs=unix-excl" if self.is_exclusive else None
@@ -316,46 +257,6 @@ class SqliteFile:
         }
         return {key: floor for key, floor in key_floors.items() if floor}
 
-    def origin_versions(self, keys: Sequence[str]) -> dict[str, OriginVersion]:
-        """Return the recorded origin version of each key that has one."""
-        rows = self.rows.read_rows(self._reader, "known", keys)
-        return {
-            key: OriginVersion(version, digest, expires) for key, version, digest, expires in rows
-        }
-
-    def pending_writes(self, keys: Sequence[str]) -> dict[str, PendingWriteBack]:
-        """Return the pending write-back of each key that has one."""
-        with row_checksums.snapshot(self._reader):
-            rows = self.rows.read_rows(self._reader, "owed", keys)
-            records = self.read_records([row[0] for row in rows])
-        return {
-            key: PendingWriteBack(
-                records[key], bool(accepted), attempts, retry_at_ms, _sent_decoder.decode(sent)
-            )
-            for key, accepted, attempts, retry_at_ms, sent in rows
-            if key in records
-        }
-
-    def due_writes(self, cluster_ms: float, limit: int) -> dict[str, PendingWriteBack]:
-        """Return up to `limit` pending write-backs that are due for a retry or check."""
-        rows = self._reader.execute(
-            "SELECT key FROM owed JOIN main_memory USING (key) WHERE again_ms <= ? "
-            "ORDER BY again_ms LIMIT ?",
-            (int(cluster_ms), limit),
-        )
-        return self.pending_writes([key for (key,) in rows])
-
-    def expired_at_origin(self, cluster_ms: float) -> dict[str, OriginVersion]:
-        """Return values at the origin that expired more than `EXPIRY_GRACE_MS` ago."""
-        before_ms = int(cluster_ms - EXPIRY_GRACE_MS)
-        rows = self._reader.execute(
-            "SELECT key FROM known WHERE expires_ms > 0 AND expires_ms < ? LIMIT ?",
-            (before_ms, SWEEP_BATCH_SIZE),
-        )
-        versions = self.origin_versions([key for (key,) in rows])
-        # The index that selected the keys has no checksums.
-        return {key: item for key, item in versions.items() if 0 < item.expires_ms < before_ms}
-
     def list_keys(self, prefix: str, after: str, limit: int) -> list[str]:
         """Return the first `limit` keys above `after` that start with `prefix`, from the index."""
         after = max(after, LAST_RESERVED_KEY)
@@ -386,8 +287,8 @@ class SqliteFile:
         """Return the last use of each key for which one is stored."""
         query = "SELECT key, at_us FROM last_uses WHERE typeof(at_us) = 'integer' AND key IN"
         last_uses: dict[str, int] = {}
-        for chunk in batched(keys, _MAX_PARAMETERS, strict=False):
-            last_uses.update(self._reader.execute(f"{query} ({_placeholders(chunk)})", chunk))
+        for chunk in batched(keys, MAX_PARAMETERS, strict=False):
+            last_uses.update(self._reader.execute(f"{query} ({placeholders(chunk)})", chunk))
         return last_uses
 
     def read_saved_state(self) -> RestoredState:
@@ -412,15 +313,11 @@ class SqliteFile:
 
     # --- Writing ---
 
-    def save(self, batch: SaveBatch, *, collect_all: bool) -> None:
+    def save(self, batch: SaveBatch) -> None:
         """Store `batch` durably, and collect garbage.
 
         This takes one transaction unless space is low. Only the last transaction stores
         `batch.log_start`, so after a crash between two transactions, recovery replays all writes.
-
-        `collect_all` is false if the backing store is an external origin. Tombstones and expired
-        values are then collected only for reserved keys and for writes that the origin has
-        accepted.
         """
         row_count = len(batch.records) + len(batch.last_uses) + len(batch.idempotency_rows)
         needed_bytes = row_count * ROW_WAL_BYTES + sum(map(_value_size, batch.records))
@@ -437,7 +334,7 @@ class SqliteFile:
             self._save_rows(batch)
             if batch.may_collect:
                 limit = min(max(1, spare_bytes // ROW_WAL_BYTES), SWEEP_BATCH_SIZE)
-                self._collect_garbage(batch.cluster_ms, limit, collect_all=collect_all)
+                self._collect_garbage(batch.cluster_ms, limit)
 
     def _write_in_parts[T](
         self,
@@ -469,119 +366,11 @@ class SqliteFile:
         except FileNotFoundError:
             raise LostFileError(self.path) from None
 
-    def save_with_origin(
-        self,
-        batch: SaveBatch,
-        origin_versions: Iterable[tuple[str, OriginVersion]],
-        pending: Sequence[tuple[str, PendingWriteBack]],
-        removed: Sequence[str],
-        marker: int,
-    ) -> None:
-        """Record the result of a write-back to the origin in one durable transaction.
-
-        Args:
-            batch: Records that stay in this file permanently, and the deduplication state.
-            origin_versions: Keys that are now safe at the origin. Their local values are deleted.
-            pending: Writes that must be retried or checked later.
-            removed: Expired keys that were deleted from the origin.
-            marker: The marker that was sent to the origin, or 0.
-        """
-        with self._transaction():
-            self._save_rows(batch)
-            self._writer.executemany(
-                "DELETE FROM owed WHERE key = ?", [(key,) for key, _ in batch.records]
-            )
-            self._save_origin_versions(origin_versions)
-            self._save_pending(pending)
-            if pending or self.pending_count or self.next_retry_ms < NEVER_MS:
-                self.pending_count = self._select_integer(sql.COUNT_PENDING)
-                self.next_retry_ms = self._select_integer(sql.NEXT_RETRY_MS)
-            for chunk in batched(removed, _MAX_PARAMETERS, strict=False):
-                self._remove_rows("known", f"key IN ({_placeholders(chunk)})", chunk)
-            if self._origin_version_count > MAX_ORIGIN_VERSIONS:
-                # The running count is too high after overwrites, so recount before removing rows.
-                self._origin_version_count = self._select_integer(sql.COUNT_ORIGIN_VERSIONS)
-            if self._origin_version_count > MAX_ORIGIN_VERSIONS:
-                # Remove the least recently written rows.
-                oldest_query = "SELECT key FROM known WHERE expires_ms = 0 ORDER BY rowid LIMIT ?"
-                self._origin_version_count -= self._remove_rows(
-                    "known", f"key IN ({oldest_query})", (SWEEP_BATCH_SIZE,)
-                )
-            self._collect_garbage(batch.cluster_ms, SWEEP_BATCH_SIZE, collect_all=False)
-            if marker:
-                self._set_marker(marker)
-        self.marker = marker or self.marker
-
-    def requeue_after(self, marker: int) -> None:
-        """Schedule all writes accepted after `marker` again, because the origin has lost them."""
-        with self._transaction():
-            self._writer.execute(
-                "UPDATE owed SET taken = 0, again_ms = 0 WHERE again_ms < ?1 OR again_ms > ?1 + ?2",
-                (NEVER_MS, marker),
-            )
-            self._set_marker(marker)
-        self.marker = marker
-        self._recount()
-
-    def release_copies(self) -> None:
-        """Schedule a last check of each write that was kept as a copy, and forget the marker."""
-        with self._transaction():
-            self._writer.execute("UPDATE owed SET again_ms = 0 WHERE again_ms >= ?", (NEVER_MS,))
-            self._set_marker(0)
-        self.marker = 0
-        self._recount()
-
-    def record_marker(self, marker: int) -> None:
-        """Record a marker that was sent to the origin without a write-back."""
-        with self._transaction():
-            self._set_marker(marker)
-        self.marker = marker
-
-    def _set_marker(self, marker: int) -> None:
-        self._writer.execute("REPLACE INTO about VALUES ('mark', ?)", (str(marker),))
-
-    def record_origin_versions(self, versions: Sequence[tuple[str, OriginVersion]]) -> None:
-        """Durably record the versions of values that were found at the origin.
-
-        This must complete before a client sees those versions. Newer records from a concurrent save
-        take precedence.
-        """
-        rows = [
-            (key, version.version, version.digest, version.expires_ms) for key, version in versions
-        ]
-        with self._transaction():
-            self._writer.executemany(
-                "INSERT INTO known VALUES (?, ?, ?, ?) ON CONFLICT (key) DO UPDATE "
-                "SET version = excluded.version, digest = excluded.digest, "
-                "expires_ms = excluded.expires_ms WHERE excluded.version > version",
-                rows,
-            )
-            # Both statements read `main_memory`, so delete from that table last.
-            for table in ("owed", "main_memory"):
-                self._writer.executemany(
-                    f"DELETE FROM {table} WHERE key = ?1 AND "  # noqa: S608 - constants
-                    "(SELECT version FROM main_memory WHERE key = ?1) < ?2",
-                    [row[:2] for row in rows],
-                )
-        self._origin_version_count += len(rows)
-
-    def mark_registered(self, versions_from: int) -> None:
-        """Record that this home has registered with the origin.
-
-        If the home was registered before, its previous database has been lost. `versions_from` then
-        becomes the version floor, so that old versions are not reused.
-        """
-        with self._transaction():
-            self._writer.execute("REPLACE INTO about VALUES ('met', 'yes')")
-            self._set_version_floor(versions_from)
-        self.is_registered = True
-
     # --- Membership changes ---
 
     def has(self, key: str) -> bool:
         """Return whether there is a record or a tombstone for `key`."""
-        with row_checksums.snapshot(self._reader):
-            return bool(self.read_records([key]) or self.origin_versions([key]))
+        return bool(self.read_records([key]))
 
     def export_page(self, after: str, select: KeySelector) -> tuple[bytes, str | None]:
         """Export a page of rows. The floors come first, followed by each table in `sql.TABLES`.
@@ -745,47 +534,16 @@ class SqliteFile:
                 "REPLACE INTO about VALUES ('log_segment', ?), ('log_offset', ?)", batch.log_start
             )
 
-    def _save_origin_versions(self, versions: Iterable[tuple[str, OriginVersion]]) -> None:
-        rows = [
-            (key, version.version, version.digest, version.expires_ms) for key, version in versions
-        ]
-        self._writer.executemany("REPLACE INTO known VALUES (?, ?, ?, ?)", rows)
-        for table in ("main_memory", "owed"):
-            self._writer.executemany(
-                f"DELETE FROM {table} WHERE key = ?",  # noqa: S608 - constants
-                [row[:1] for row in rows],
-            )
-        self._origin_version_count += len(rows)
-
-    def _save_pending(self, pending: Sequence[tuple[str, PendingWriteBack]]) -> None:
-        records = [(key, write.record) for key, write in pending]
-        rows = [(key, record.value, record.version, record.expires_ms) for key, record in records]
-        self.rows.write_records(rows)
-        self._tombstone_count += sum(row[1] is None for row in rows)
-        encode = msgspec.msgpack.Encoder().encode
-        self._writer.executemany(
-            "REPLACE INTO owed VALUES (?, ?, ?, ?, ?)",
-            [
-                (key, write.accepted, write.attempts, write.retry_at_ms, encode(write.sent))
-                for key, write in pending
-            ],
-        )
-
-    def _collect_garbage(self, cluster_ms: float, limit: int, *, collect_all: bool) -> None:
-        condition = "" if collect_all else f"{_COLLECTIBLE} AND "
-        expired_query = (
-            f"SELECT key FROM main_memory WHERE {condition} expires_ms > 0 AND expires_ms < ?"  # noqa: S608 - constants
-        )
+    def _collect_garbage(self, cluster_ms: float, limit: int) -> None:
+        collectible = f"SELECT key FROM main_memory WHERE {self._collectible}"  # noqa: S608 - constants
+        expired_query = f"{collectible} AND expires_ms > 0 AND expires_ms < ?"
         before_ms = int(cluster_ms - EXPIRY_GRACE_MS)
         self._remove_rows("main_memory", f"key IN ({expired_query} LIMIT ?)", (before_ms, limit))
         if self._tombstone_count > MAX_TOMBSTONES:
             # The running count is too high after overwrites, so recount before removing rows.
             self._tombstone_count = self._select_integer(sql.COUNT_TOMBSTONES)
         if self._tombstone_count > MAX_TOMBSTONES:  # The lowest versions raise the floors least.
-            lowest_query = (
-                f"SELECT key FROM main_memory WHERE {condition} "  # noqa: S608 - constants
-                "value IS NULL ORDER BY version LIMIT ?"
-            )
+            lowest_query = f"{collectible} AND value IS NULL ORDER BY version LIMIT ?"
             self._tombstone_count -= self._remove_rows(
                 "main_memory", f"key IN ({lowest_query})", (limit,)
             )
@@ -837,27 +595,20 @@ class SqliteFile:
 
     def _query_next_sweep_ms(self) -> int:
         """Return the cluster time from which a save will have an expired value to remove."""
-        conditions = {"main_memory": "1"}
-        if self._has_origin:  # Skip the rows that are overdue but must stay for now.
-            cutoff_ms = self.cluster_ms() - EXPIRY_GRACE_MS
-            conditions = {
-                "main_memory": f"(expires_ms >= {cutoff_ms} OR {_COLLECTIBLE})",
-                "known": "1",
-            }
-        rows = [
-            self._writer.execute(
-                f"SELECT expires_ms FROM {table} WHERE expires_ms > 0 AND {condition} "  # noqa: S608 - constants
-                "ORDER BY expires_ms LIMIT 1"
-            ).fetchone()
-            for table, condition in conditions.items()
-        ]
-        return min((row[0] + EXPIRY_GRACE_MS for row in rows if row), default=NEVER_MS)
+        return self._first_sweep_ms("main_memory")
+
+    def _first_sweep_ms(self, table: str, condition: str = "1") -> int:
+        """Return when the first row of `table` that meets `condition` may be removed."""
+        row = self._writer.execute(
+            f"SELECT expires_ms FROM {table} WHERE expires_ms > 0 AND {condition} "  # noqa: S608 - constants
+            "ORDER BY expires_ms LIMIT 1"
+        ).fetchone()
+        return int(row[0]) + EXPIRY_GRACE_MS if row else NEVER_MS
 
     @property
     def needs_sweep(self) -> bool:
         """Whether a save would remove expired values or excess tombstones."""
-        has_excess = not self._has_origin and self._tombstone_count > MAX_TOMBSTONES
-        return has_excess or self.next_sweep_ms < self.cluster_ms()
+        return self._tombstone_count > MAX_TOMBSTONES or self.next_sweep_ms < self.cluster_ms()
 
     def _select_integer(self, query: str) -> int:
         value: int = self._writer.execute(query).fetchone()[0]
@@ -882,5 +633,6 @@ def _value_size(item: tuple[str, Record]) -> int:
     return len(item[1].value or b"")
 
 
-def _placeholders(values: Sequence[object]) -> str:
+def placeholders(values: Sequence[object]) -> str:
+    """Return the SQL parameters for a list of values."""
     return ",".join("?" * len(values))
