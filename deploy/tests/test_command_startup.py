@@ -32,8 +32,8 @@ SERVER_MODULE = re.compile(
 SHARED_MODULES = {
     "lock_manager": "",
     "message_queue": "core.ids core.placement.ring",
-    "mesi_cache": "core.near.borrower core.near.messages core.placement core.records core.step "
-    "core.stored_form vendor.nodekit.peers.frames",
+    "mesi_cache": "core.log_labels core.near.borrower core.near_messages core.placement "
+    "core.records core.step core.stored_form core.version vendor.nodekit.peers.frames",
     "secure_store": "core.access.policy core.internal_keys",
 }
 STATUS_MODULES = "vendor.nodekit.lifecycle.facts vendor.nodekit.lifecycle.safe_to_stop"
@@ -55,7 +55,7 @@ NODE_COMMANDS = dict.fromkeys(PACKAGES, ("dev", "doctor", "init", "serve", "toke
     )
 }
 # The web backends, with the optional dependency of each.
-WEB_BACKENDS = {"web_cache": "mesi_cache", "django": "django", "flask": "flask_caching"}
+WEB_BACKENDS = {"blocking.web_cache": "mesi_cache", "django": "django", "flask": "flask_caching"}
 
 
 def record_loaded_modules(package, import_path, directory):

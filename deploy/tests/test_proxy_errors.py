@@ -13,7 +13,7 @@ import lock_manager.blocking as locks
 import mesi_cache.blocking as caches
 import message_queue.blocking as queues
 import secure_store.blocking as stores
-from mesi_cache.web_cache import WebCache
+from mesi_cache.blocking.web_cache import WebCache
 from secure_store import Refused, Trust, Unauthenticated
 from testkit.cluster.ports import free_port
 from testkit.fixtures.services import TOKEN
