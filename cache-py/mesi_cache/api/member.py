@@ -7,7 +7,6 @@ and the garbage collector.
 
 import asyncio
 import logging
-import socket
 import ssl
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import ExitStack, contextmanager
@@ -16,7 +15,7 @@ from functools import partial
 from mesi_cache.api import documented_responses
 from mesi_cache.api.route_table import build_routes
 from mesi_cache.api.routes import Handlers
-from mesi_cache.config import Address, Config, ConfigError
+from mesi_cache.config import Config, ConfigError
 from mesi_cache.core.near_messages import PATH as NEAR_PATH
 from mesi_cache.core.version import __version__
 from mesi_cache.metrics import Metrics
@@ -38,8 +37,9 @@ from mesi_cache.vendor.nodekit.http.static import StaticFiles
 from mesi_cache.vendor.nodekit.lifecycle.facts import Condition
 from mesi_cache.vendor.nodekit.lifecycle.gate import Inquiries, wait_until_usable, waiting_routes
 from mesi_cache.vendor.nodekit.observability.common_metrics import CommonMetrics
-from mesi_cache.vendor.nodekit.system import process, remedies
+from mesi_cache.vendor.nodekit.system import remedies
 from mesi_cache.vendor.nodekit.system.data_dir import DirectoryInUseError
+from mesi_cache.vendor.nodekit.system.process import PortInUseError, bind
 from mesi_cache.vendor.nodekit.system.threads import run_in_thread
 
 log = logging.getLogger(__name__)
@@ -75,7 +75,7 @@ def _as_config_error(config: Config) -> Iterator[None]:
     try:
         with remedies.offering(fresh_start(config)):
             yield
-    except DirectoryInUseError as e:
+    except (DirectoryInUseError, PortInUseError) as e:
         raise SlotInUseError(str(e)) from None
     except OSError as e:
         raise ConfigError(f"{e.filename or config.data_dir}: {e.strerror or e}") from e
@@ -292,17 +292,5 @@ class Member:
         await asyncio.gather(self._server.stop(CLOSE_TIMEOUT_S), self.resources.lifecycle.close())
 
 
-def bind(addr: Address, flag: str) -> socket.socket:
-    """Return a listening socket, or raise a `ConfigError` that mentions `flag`."""
-    try:
-        return process.bind(addr, flag)
-    except process.PortInUseError as e:
-        raise PortInUseError(str(e)) from e
-
-
 class SlotInUseError(ConfigError):
     """Another process holds the port or the data directory, and may release it soon."""
-
-
-class PortInUseError(SlotInUseError):
-    """Another process is listening on the port."""

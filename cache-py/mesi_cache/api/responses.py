@@ -4,7 +4,7 @@ In the bodies, `state` is the MESI state (M, E, S or I) of this node's copy of t
 """
 
 import time
-from typing import Literal, assert_never
+from typing import Literal
 
 import msgspec
 
@@ -164,8 +164,6 @@ def response_body(key: str, operation: Operation | None, response: Response) -> 
             raise ApiError(404, "Key not found")
         case Unavailable():
             raise unavailable(response, key)
-        case _:
-            assert_never(response)
 
 
 def _build_write_body(key: str, operation: Operation, response: WriteResult) -> ResponseBody:
@@ -187,8 +185,6 @@ def _build_write_body(key: str, operation: Operation, response: WriteResult) -> 
                 error = "Value is not an integer in range"
                 raise ApiError(409, error, key=key, version=outcome.version)
             return WriteResponse("ok", key, msgspec.Raw(outcome.value), "M", outcome.version)
-        case _:
-            assert_never(operation)
 
 
 def cancel_result(key: str, outcome: Outcome) -> CancelResult:

@@ -25,16 +25,7 @@ _IDEMPOTENT = (schemas.IDEMPOTENCY_KEY_PARAMETER,)
 def build_routes(handlers: Handlers) -> tuple[Route, ...]:
     """Return the routes that lead to `handlers`."""
     return (
-        *_single_key_routes(handlers),
-        *_binary_routes(handlers),
-        *_batch_routes(handlers),
-        *_diagnostic_routes(handlers),
-        *_membership_routes(handlers),
-    )
-
-
-def _single_key_routes(handlers: Handlers) -> tuple[Route, ...]:
-    return (
+        # --- Single keys ---
         Route(
             "GET",
             "/read",
@@ -139,11 +130,7 @@ def _single_key_routes(handlers: Handlers) -> tuple[Route, ...]:
                 **_WRITE_ERRORS,
             },
         ),
-    )
-
-
-def _binary_routes(handlers: Handlers) -> tuple[Route, ...]:
-    return (
+        # --- Binary values ---
         Route(
             "GET",
             "/bytes",
@@ -173,11 +160,7 @@ def _binary_routes(handlers: Handlers) -> tuple[Route, ...]:
             response_types=(responses.VersionResponse,),
             responses={200: "Written", **_WRITE_ERRORS},
         ),
-    )
-
-
-def _batch_routes(handlers: Handlers) -> tuple[Route, ...]:
-    return (
+        # --- Batches ---
         Route(
             "POST",
             "/mread",
@@ -265,11 +248,7 @@ def _batch_routes(handlers: Handlers) -> tuple[Route, ...]:
                 **_COMMON_ERRORS,
             },
         ),
-    )
-
-
-def _diagnostic_routes(handlers: Handlers) -> tuple[Route, ...]:
-    return (
+        # --- Diagnostics ---
         Route(
             "GET",
             "/lines",
@@ -300,11 +279,7 @@ def _diagnostic_routes(handlers: Handlers) -> tuple[Route, ...]:
             query=schemas.CopiesQuery,
             response_types=(cluster_responses.CopiesResponse,),
         ),
-    )
-
-
-def _membership_routes(handlers: Handlers) -> tuple[Route, ...]:
-    return (
+        # --- Membership ---
         Route(
             "GET",
             "/members",

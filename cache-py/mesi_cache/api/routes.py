@@ -51,12 +51,6 @@ MAX_READ_BYTES = 4 << 20  # Size limit of a /mread response. The last value may 
 # are not known until they have been read.
 FIRST_READ_CHUNK, MAX_READ_CHUNK = 64, 256
 _SIMPLE_READ = re.compile(r"/read\?key=([A-Za-z0-9._~:/@,-]{1,64})", re.ASCII)
-_read_many_decoder = msgspec.json.Decoder(schemas.ReadMany)
-_touch_decoder = msgspec.json.Decoder(schemas.Touch)
-_clear_decoder = msgspec.json.Decoder(schemas.Clear)
-_cancel_decoder = msgspec.json.Decoder(schemas.CancelWrites)
-_join_decoder = msgspec.json.Decoder(schemas.Join)
-_leave_decoder = msgspec.json.Decoder(schemas.Leave)
 
 type MaybeCoroutine = Coroutine[Any, Any, None] | None  # None if the handler did not need to await.
 
@@ -202,7 +196,7 @@ class Handlers:
 
     async def touch(self, request: Request) -> None:
         """Handle `POST /touch`."""
-        body = decode_json(request.body, _touch_decoder)
+        body = decode_json(request.body, schemas.Touch)
         key = check_key(body.key)
         write_id = queried_write_id(request.target)
         response = await compound.touch(self._node, self._to_stored_key(key), body.ttl_ms, write_id)
@@ -290,7 +284,7 @@ class Handlers:
 
     async def cancel(self, request: Request) -> None:
         """Handle `POST /cancel`."""
-        body = decode_json(request.body, _cancel_decoder)
+        body = decode_json(request.body, schemas.CancelWrites)
         keys = _check_keys(body.keys)
         write_ids = schemas.item_write_ids(schemas.parse_write_id(body.write_id), len(keys))
         # No key is rejected here, because a client would conclude that its write had no effect.
@@ -309,7 +303,7 @@ class Handlers:
 
     async def clear(self, request: Request) -> None:
         """Handle `POST /clear`."""
-        body = decode_json(request.body, _clear_decoder)
+        body = decode_json(request.body, schemas.Clear)
         prefix = check_key(body.prefix, "prefix", MAX_PREFIX_BYTES)
         try:
             progress = await compound.clear_step(
@@ -328,13 +322,7 @@ class Handlers:
 
     async def lines(self, request: Request) -> None:
         """Handle `GET /lines`."""
-        # Ignore unknown parameters, for compatibility with the first release.
-        query = {
-            parameter: value
-            for parameter, value in request.query().items()
-            if parameter in ("most", "after")
-        }
-        params = convert_query(query, schemas.LinesQuery)
+        params = convert_query(request.query(), schemas.LinesQuery)
         request.respond(await self._node.diagnostics.lines(params.most, params.after))
 
     async def directory(self, request: Request) -> None:
@@ -359,19 +347,20 @@ class Handlers:
         request.respond(msgspec.json.encode(self._node.membership.describe()))
 
     async def join(self, request: Request) -> None:
-        """Handle `POST /admin/join`."""
-        addr = decode_json(request.body, _join_decoder).addr
+        """Handle `POST /admin/join`, and the request of a node that was started with `--join`."""
+        check_secret(request, self._secret)
+        addr = decode_json(request.body, schemas.Join).addr
         await self._change_members(request, "join", addr, lost=False)
 
     async def leave(self, request: Request) -> None:
         """Handle `POST /admin/leave`."""
-        body = decode_json(request.body, _leave_decoder)
+        check_secret(request, self._secret)
+        body = decode_json(request.body, schemas.Leave)
         await self._change_members(request, "leave", body.addr, lost=body.lost)
 
     async def _change_members(
         self, request: Request, kind: Literal["join", "leave"], addr: str, *, lost: bool
     ) -> None:
-        check_secret(request, self._secret)
         urls = ",".join(
             f"{self._scheme}://{address}" if ":" in address and "://" not in address else address
             for address in (part.strip().rstrip("/") for part in addr.split(","))
@@ -384,18 +373,11 @@ class Handlers:
         check_secret(request, self._secret)
         request.respond(msgspec.json.encode({"name": self._node.name, "store": self._node.store}))
 
-    async def peer_join(self, request: Request) -> None:
-        """Handle the join request of a node that was started with `--join`."""
-        check_secret(request, self._secret)
-        addr = decode_json(request.body, _join_decoder).addr
-        status, body = await self._node.membership.request_change("join", addr, lost=False)
-        request.respond(msgspec.json.encode(body), status)
-
     def peer_routes(self) -> tuple[Route, ...]:
         """Return the routes for other members, which use the cluster secret instead of a token."""
         return (
             Route("GET", PEER_NAME, self.peer_name, "", None),
-            Route("POST", PEER_JOIN, self.peer_join, "", None, body=schemas.Join),
+            Route("POST", PEER_JOIN, self.join, "", None, body=schemas.Join),
         )
 
 
@@ -406,7 +388,7 @@ def check_secret(request: Request, secret: ClusterSecret | None) -> None:
 
 
 def _decode_keys(body: bytes) -> list[str]:
-    return _check_keys(decode_json(body, _read_many_decoder).keys)
+    return _check_keys(decode_json(body, schemas.ReadMany).keys)
 
 
 def _check_keys(keys: list[str]) -> list[str]:

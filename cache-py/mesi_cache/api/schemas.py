@@ -2,7 +2,8 @@
 
 import re
 from collections.abc import Mapping
-from typing import Annotated
+from functools import cache
+from typing import Annotated, cast
 
 import msgspec
 from msgspec import Meta
@@ -40,6 +41,7 @@ type WriteIdText = Annotated[str, Meta(pattern=f"^{WRITE_ID_PATTERN}$")]
 type Version = Annotated[int, Meta(ge=0, le=1 << 62)]
 
 type KeyOperation = tuple[str, records.Operation]
+_decoder_for = cache(msgspec.json.Decoder)
 _WRITE_ID = re.compile(WRITE_ID_PATTERN)
 _ONLY_WRITE_ID = re.compile(rf"/[a-z]+\?write_id={WRITE_ID_PATTERN}")
 # Matches an integer with too many digits, but not the integer part of a float.
@@ -249,8 +251,9 @@ class CopiesQuery(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     after: Annotated[str, Meta(max_length=MAX_NAME_LENGTH)] = ""
 
 
-def decode_json[T](body: bytes, decoder: msgspec.json.Decoder[T]) -> T:
-    """Decode `body` with `decoder`, or raise a 400 `ApiError`."""
+def decode_json[T](body: bytes, schema: type[T]) -> T:
+    """Decode `body` as `schema`, or raise a 400 `ApiError`."""
+    decoder: msgspec.json.Decoder[T] = _decoder_for(cast("type", schema))
     body = json_body.normalize(body)
     value = json_body.decode_utf8(body, decoder)
     # An empty array or object does not count as a level. The first check does count it, but needs
@@ -294,22 +297,15 @@ def compact(value: msgspec.Raw, field: str = "value") -> bytes:
     return compacted
 
 
-_write_decoder = msgspec.json.Decoder(Write)
-_cas_decoder = msgspec.json.Decoder(Cas)
-_delete_decoder = msgspec.json.Decoder(Delete)
-_write_many_decoder = msgspec.json.Decoder(WriteMany)
-_incr_decoder = msgspec.json.Decoder(Incr)
-
-
 def decode_write(body: bytes) -> KeyOperation:
     """Decode the body of `POST /write`."""
-    write = decode_json(body, _write_decoder)
+    write = decode_json(body, Write)
     return check_key(write.key), records.Write(compact(write.value), write.ttl_ms or 0)
 
 
 def decode_add(body: bytes) -> KeyOperation:
     """Decode the body of `POST /add`."""
-    add = decode_json(body, _write_decoder)
+    add = decode_json(body, Write)
     return check_key(add.key), records.Cas(0, compact(add.value), add.ttl_ms or 0)
 
 
@@ -320,25 +316,25 @@ def decode_write_many(body: bytes) -> list[KeyOperation]:
             check_key(item.key, f"items[{i}].key"),
             records.Write(compact(item.value, f"items[{i}].value"), item.ttl_ms or 0),
         )
-        for i, item in enumerate(decode_json(body, _write_many_decoder).items)
+        for i, item in enumerate(decode_json(body, WriteMany).items)
     ]
 
 
 def decode_cas(body: bytes) -> KeyOperation:
     """Decode the body of `POST /cas`."""
-    cas = decode_json(body, _cas_decoder)
+    cas = decode_json(body, Cas)
     ttl_ms = records.KEEP_TTL if cas.ttl_ms is None else cas.ttl_ms
     return check_key(cas.key), records.Cas(cas.expected_version, compact(cas.value), ttl_ms)
 
 
 def decode_delete(body: bytes) -> KeyOperation:
     """Decode the body of `POST /delete`."""
-    return check_key(decode_json(body, _delete_decoder).key), records.Delete()
+    return check_key(decode_json(body, Delete).key), records.Delete()
 
 
 def decode_incr(body: bytes) -> KeyOperation:
     """Decode the body of `POST /incr`."""
-    incr = decode_json(body, _incr_decoder)
+    incr = decode_json(body, Incr)
     if not incr.create:
         return check_key(incr.key), records.IncrExisting(incr.by)
     return check_key(incr.key), records.Incr(incr.by, incr.ttl_ms or 0)

@@ -17,7 +17,7 @@ from contextlib import closing, suppress
 
 import aiohttp
 
-from mesi_cache.api.member import Member, SlotInUseError, bind, open_member
+from mesi_cache.api.member import Member, SlotInUseError, open_member
 from mesi_cache.api.routes import check_secret
 from mesi_cache.config import Config, ConfigError
 from mesi_cache.embedded.address_list import (
@@ -37,6 +37,7 @@ from mesi_cache.vendor.nodekit.http.routes import Route
 from mesi_cache.vendor.nodekit.peers.connections import LINK_ERRORS
 from mesi_cache.vendor.nodekit.peers.resolver import new_session
 from mesi_cache.vendor.nodekit.peers.secret_headers import secret_headers_for
+from mesi_cache.vendor.nodekit.system.process import bind
 from mesi_cache.vendor.nodekit.system.threads import run_in_thread
 
 log = logging.getLogger(__name__)

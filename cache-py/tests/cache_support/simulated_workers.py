@@ -22,7 +22,6 @@ import pytest
 
 from mesi_cache import CacheNode, clock
 from mesi_cache.api import member
-from mesi_cache.api.member import PortInUseError
 from mesi_cache.client import operations
 from mesi_cache.client.memoize import computations
 from mesi_cache.config import Address, Config
@@ -33,6 +32,7 @@ from mesi_cache.storage.records import transfer
 from mesi_cache.vendor.nodekit.lifecycle import lifecycle as directory_lifecycle
 from mesi_cache.vendor.nodekit.lifecycle import record
 from mesi_cache.vendor.nodekit.peers import clock_comparison, cluster_clock
+from mesi_cache.vendor.nodekit.system.process import PortInUseError
 from testkit.sim.streams import StreamLoop, run_streaming
 from testkit.sim.virtual_loop import Process, current_process
 
