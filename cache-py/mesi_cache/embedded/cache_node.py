@@ -10,10 +10,8 @@ there. A program that forks must start the node after the fork. In a child of a 
 running node, calls raise `NotRunning`.
 """
 
-import asyncio
 import os
 from collections.abc import AsyncIterator, Callable, Iterable, Mapping, Sequence
-from contextlib import suppress
 from pathlib import Path
 from threading import get_ident
 from types import TracebackType
@@ -306,11 +304,7 @@ class CacheNode(MemberOperations, Memoizer, AsyncOnly):
         """Wait until this node's line for `key` changes state, for at most `within_s` seconds."""
         if not self._member.is_current():
             return await self._member.call(self.changed, key, within_s)
-        watcher = self._member.require_node().watch(key)
-        with suppress(TimeoutError):
-            async with asyncio.timeout(within_s):
-                await watcher
-        return None
+        return await self._member.require_node().wait_for_change(key, within_s)
 
     def _memoize_target(self) -> tuple[Cache, Serializer | None]:
         return self, self._codec.serializer

@@ -41,7 +41,7 @@ class BulkDeleter:
         self._memory = memory
         self._executor = executor
         self._queries = queries
-        queries.serve(DeleteRequest, self._respond)
+        queries.serve(DeleteRequest, self._delete)
 
     async def delete_uncached(self, page: KeyPage) -> BulkDeletion:
         """Let the homes delete those keys of `page` that no node has cached."""
@@ -67,18 +67,16 @@ class BulkDeleter:
         response = await self._queries.send(home, request, DeleteResponse, REPLY_TIMEOUT_S)
         return None if response is None else response.result
 
-    async def _delete(self, request: DeleteRequest) -> _Result:
+    async def _delete(self, request: DeleteRequest) -> DeleteResponse:
         """Delete the uncached keys as their home, and wait until that is durable."""
         machine, memory, epoch = self._machine, self._memory, self._machine.epoch
         records = await memory.loader.read_current(request.keys)
         step = self._executor.step()
         is_in_time = 0 <= step.now_ms - request.listed_ms < REQUEST_TTL_MS
         if records is None or not is_in_time or machine.epoch != epoch:
-            return 0, request.keys
+            return DeleteResponse(request.request_id, (0, request.keys))
         result = machine.delete_uncached(step, dict(zip(request.keys, records, strict=True)))
         self._executor.execute(step)
         # This also waits for earlier deletes, whose keys were skipped because they have no value.
-        return result if await self._executor.wait_until_durable(REPLY_TIMEOUT_S) else None
-
-    async def _respond(self, request: DeleteRequest) -> DeleteResponse:
-        return DeleteResponse(request.request_id, await self._delete(request))
+        is_durable = await self._executor.wait_until_durable(REPLY_TIMEOUT_S)
+        return DeleteResponse(request.request_id, result if is_durable else None)

@@ -25,6 +25,7 @@ from mesi_cache.storage.main_memory import MainMemory
 from mesi_cache.storage.store import DISK_FULL, RESERVED_PREFIX
 from mesi_cache.vendor.nodekit.observability.metrics import Latency
 from mesi_cache.vendor.nodekit.observability.request_log import log_limit
+from mesi_cache.vendor.nodekit.system.tasks import wait_for_event
 
 MAX_CALLS = 20_000  # Client requests in flight.
 MAX_ARRIVALS = 128  # Single calls in one step. A longer step would delay the first of them.
@@ -278,12 +279,10 @@ class ClientCalls:
         self._start(list(zip(calls, futures, strict=True)))
         return [await future for future in futures]
 
-    def watch(self, key: str) -> asyncio.Future[None]:
-        """Return a future that completes when the line of `key` next changes state.
-
-        That may never happen, so the caller must use a timeout and cancel the future.
-        """
-        return self._executor.watchers.add(key)
+    async def wait_for_change(self, key: str, timeout_s: float) -> None:
+        """Wait until the line of `key` changes state, for at most `timeout_s`."""
+        event = self._executor.line_changes.setdefault(key, asyncio.Event())
+        await wait_for_event(event, timeout_s)
 
     def _rejection_reason(self, new_calls: int) -> str | None:
         """Return why this node cannot accept that many further calls, or None if it can."""

@@ -1,6 +1,6 @@
 """The diagnostic routes of one node: `/lines`, `/directory`, `/metrics` and `/status`."""
 
-from collections.abc import Callable, Iterator
+from collections.abc import Iterator
 from itertools import islice
 
 import msgspec
@@ -12,12 +12,12 @@ from mesi_cache.core.cache.table import MESI_LETTER
 from mesi_cache.core.directory.entry import DirectoryEntry
 from mesi_cache.core.machine import Machine
 from mesi_cache.core.members import first_url
-from mesi_cache.core.records import Record, is_expired
+from mesi_cache.core.records import is_expired
 from mesi_cache.core.sequence import counter_of, epoch_of
 from mesi_cache.core.step import Unavailable
 from mesi_cache.core.version import __version__
 from mesi_cache.metrics import Metrics
-from mesi_cache.node.backup_status import BackupStatus
+from mesi_cache.node import backup_status
 from mesi_cache.node.cluster_responses import CachedLine, DirectoryResponse, Status, Transaction
 from mesi_cache.node.queries import Queries
 from mesi_cache.storage.main_memory import MainMemory
@@ -46,7 +46,6 @@ class Diagnostics:
         self._memory = memory
         self._metrics = node_metrics
         self._queries = queries
-        self._backup_status = BackupStatus(machine)
         queries.serve(EntryRequest, self._encode_entry)
 
     async def lines(self, limit: int, after: int) -> bytes:
@@ -84,7 +83,10 @@ class Diagnostics:
     def metrics_json(self, peers: Peers) -> dict[str, object]:
         """Return the body of `GET /metrics`."""
         lines, owned = self._machine.cache.lines, self._machine.cache.owned
-        usage, backups = self._memory.unsaved.usage, self._backup_status.state(now_ms())
+        usage, backups = (
+            self._memory.unsaved.usage,
+            backup_status.cluster_state(self._machine, now_ms()),
+        )
         counts = self._machine.counts
         links, replication_count = peers.links, peers.replication_messages_sent
         return {
@@ -147,7 +149,7 @@ class Diagnostics:
             capacity=self._config.capacity,
             capacity_bytes=self._config.capacity_bytes,
             keys_in_directory=len(self._machine.directory.entries),
-            backups=self._backup_status.describe(now_ms()),
+            backups=backup_status.describe(self._machine, now_ms()),
             store_bytes=self._config.store_bytes,
             lease_ms=self._config.lease_ms,
             policy=self._config.policy,
@@ -198,44 +200,30 @@ class Diagnostics:
                 return Unavailable(True, f"The store is unavailable: {record}")
         else:
             record = entry.record
-        if record is not None and is_expired(record, self._memory.clock.now_ms()):
-            record = None
-        return _describe_entry(
-            key, self._machine.id_of(self._machine.settings.me), entry, record, self._machine.id_of
-        )
+        version = 0
+        if record and record.value and not is_expired(record, self._memory.clock.now_ms()):
+            version = record.version
+        return self._describe_entry(entry or DirectoryEntry(key), version)
 
-
-def _describe_entry(
-    key: str,
-    home: str,
-    entry: DirectoryEntry | None,
-    record: Record | None,
-    node_id_of: Callable[[str], str],
-) -> DirectoryResponse:
-    """Return the body of `GET /directory`. State U means that no node has a copy."""
-    body = DirectoryResponse(
-        key=key,
-        home=home,
-        state="U",
-        owner=None,
-        sharers=[],
-        version=record.version if record is not None and record.value is not None else 0,
-        transaction=None,
-    )
-    if entry is None:
-        return body
-    copies = {node_id_of(member): copy.state for member, copy in entry.copies.items()}
-    body.state = "U" if entry.state == "N" else str(entry.state)
-    body.owner = next((node_id for node_id, state in copies.items() if state != "S"), None)
-    body.sharers = [node_id for node_id, state in copies.items() if state == "S"]
-    current = entry.current
-    if current is not None:
-        body.transaction = Transaction(
-            by=node_id_of(current.source),
-            request=type(current.message).__name__,
-            epoch=epoch_of(entry.sequence),
-            number=counter_of(entry.sequence),
-            waits_for=[node_id_of(member) for member in entry.awaiting_ack],
-            queued=len(entry.queue),
+    def _describe_entry(self, entry: DirectoryEntry, version: int) -> DirectoryResponse:
+        """Return the body of `GET /directory`. State U means that no node has a copy."""
+        id_of, transaction = self._machine.id_of, None
+        if entry.current is not None:
+            transaction = Transaction(
+                by=id_of(entry.current.source),
+                request=type(entry.current.message).__name__,
+                epoch=epoch_of(entry.sequence),
+                number=counter_of(entry.sequence),
+                waits_for=[id_of(member) for member in entry.awaiting_ack],
+                queued=len(entry.queue),
+            )
+        copies = {id_of(member): copy.state for member, copy in entry.copies.items()}
+        return DirectoryResponse(
+            key=entry.key,
+            home=id_of(self._machine.settings.me),
+            state="U" if entry.state == "N" else str(entry.state),
+            owner=next((node_id for node_id, state in copies.items() if state != "S"), None),
+            sharers=[node_id for node_id, state in copies.items() if state == "S"],
+            version=version,
+            transaction=transaction,
         )
-    return body

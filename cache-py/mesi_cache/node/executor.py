@@ -22,6 +22,7 @@ import asyncio
 import logging
 from collections.abc import Callable, Iterable, Sequence
 from typing import Concatenate
+from weakref import WeakValueDictionary
 
 from msgspec.structs import replace
 
@@ -47,7 +48,7 @@ from mesi_cache.transport.near_connection import NearConnection
 from mesi_cache.transport.peers import Peers
 from mesi_cache.vendor.nodekit.invariants import InvariantViolation
 from mesi_cache.vendor.nodekit.peers.cluster_clock import PEER_TIMEOUT_S
-from mesi_cache.vendor.nodekit.system.tasks import halting, set_result_if_pending
+from mesi_cache.vendor.nodekit.system.tasks import halting, wait_for_event
 
 log = logging.getLogger(__name__)
 
@@ -64,7 +65,8 @@ class StepExecutor(StorageListener):
         tasks: The node's background tasks. If one of them raises, the node halts.
         calls: The client calls in flight, by the core's token.
         near_connections: The connections of the clients' near caches, by session ID.
-        watchers: The callers that wait for a line to change.
+        line_changes: By key, the event that the line's next transition sets and removes. An entry
+            lasts only while a caller refers to it.
         is_stopping: Whether the node is shutting down or has halted. It then rejects new calls.
         is_halted: Whether a fatal error has occurred. No effect leaves the node afterward, and the
             core's state must not be saved, because it may include writes that were never logged.
@@ -92,12 +94,11 @@ class StepExecutor(StorageListener):
         self.tasks = halting("a background task", lambda _: self.halt())
         self.calls: dict[int, Listener] = {}
         self.near_connections: dict[int, NearConnection] = {}
-        self.watchers = LineWatchers()
+        self.line_changes = WeakValueDictionary[str, asyncio.Event]()
         self.is_stopping = False
         self.is_halted = False
         self.has_refused = False
-        # Resolved when `calls` is empty. None until the shutdown waits for that.
-        self._drained: asyncio.Future[None] | None = None
+        self._drained = asyncio.Event()  # Set when the last call of a stopping node has ended.
         self._commit_queue = CommitQueue()
         self._loopback: list[tuple[str, Message]] = []  # For this member or for `CLIENTS`.
         self._ready_records: list[tuple[str, LoadResult]] = []  # Loads that needed no I/O.
@@ -216,8 +217,7 @@ class StepExecutor(StorageListener):
             else:
                 self._peers.send(target, message)
         if step.transitions:  # These come first in the log, because they cause the responses.
-            self._log_transitions(step.transitions)
-            self.watchers.wake(step.transitions)
+            self._report_transitions(step.transitions)
         if step.responses:
             self._respond(step.responses)
         if step.load:
@@ -225,19 +225,23 @@ class StepExecutor(StorageListener):
         if step.has_background_work:
             self._start_background_work(step)
 
-    def _log_transitions(self, transitions: Sequence[Transition]) -> None:
+    def _report_transitions(self, transitions: Sequence[Transition]) -> None:
         self._on_transitions(transitions)
         for transition in transitions:
             if not transition.key.startswith(RESERVED_PREFIX):
                 self._transition_log.log_transition(transition)
+        if self.line_changes:
+            for transition in transitions:
+                if event := self.line_changes.pop(transition.key, None):
+                    event.set()
 
     def _respond(self, responses: Iterable[tuple[int, Response]]) -> None:
         for token, response in responses:
             listener = self.calls.pop(token, None)
             if listener is not None and not listener.done():
                 listener.set_result(self._with_local_expiry(response))
-        if self._drained is not None and not self.calls and not self._drained.done():
-            self._drained.set_result(None)
+        if self.is_stopping and not self.calls:
+            self._drained.set()
 
     def _with_local_expiry(self, response: Response) -> Response:
         if isinstance(response, Found) and response.expires_ms:
@@ -395,10 +399,9 @@ class StepExecutor(StorageListener):
             self.halt()
 
     async def wait_for_calls(self, timeout_s: float) -> None:
-        """Wait until no client call is in flight, for at most `timeout_s`."""
+        """Wait until a stopping node has no client call in flight, for at most `timeout_s`."""
         if self.calls:
-            self._drained = asyncio.get_running_loop().create_future()
-            await asyncio.wait((self._drained,), timeout=timeout_s)
+            await wait_for_event(self._drained, timeout_s)
 
     def stop(self) -> None:
         """Fail the calls in flight, disconnect the near caches, and stop the timers."""
@@ -408,30 +411,3 @@ class StepExecutor(StorageListener):
         if self._timer is not None:
             self._timer.cancel()
         self._timer_at_ms = float("-inf")  # Keeps `schedule_tick` from starting another timer.
-
-
-class LineWatchers:
-    """Futures that complete when this node's copy of a key changes state."""
-
-    def __init__(self) -> None:
-        self._by_key: dict[str, list[asyncio.Future[None]]] = {}
-
-    def add(self, key: str) -> asyncio.Future[None]:
-        """Return a future for the next transition of `key`. Canceling it removes it."""
-        future: asyncio.Future[None] = asyncio.get_running_loop().create_future()
-        self._by_key.setdefault(key, []).append(future)
-        future.add_done_callback(lambda _: self._remove(key, future))
-        return future
-
-    def _remove(self, key: str, future: asyncio.Future[None]) -> None:
-        watchers = self._by_key[key]
-        watchers.remove(future)
-        if not watchers:
-            del self._by_key[key]
-
-    def wake(self, transitions: Sequence[Transition]) -> None:
-        """Complete the futures of the keys in `transitions`."""
-        if self._by_key:
-            for transition in transitions:
-                for watcher in self._by_key.get(transition.key, ()):
-                    set_result_if_pending(watcher, None)

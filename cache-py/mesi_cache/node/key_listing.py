@@ -52,12 +52,7 @@ class KeyListing:
         queries.serve(KeysRequest, self._list_local_keys, MAX_RUNNING_LISTINGS)
 
     async def page(self, prefix: str, cursor: str) -> KeyPage | Unavailable:
-        """Return the page of keys at `cursor`, which is "" for the first page.
-
-        Raises:
-            ListingUnsupportedError: The backing store cannot list its keys.
-        """
-        self._memory.store.check_listable()
+        """Return the page of keys at `cursor`, which is "" for the first page."""
         if cursor.startswith(ORIGIN_PHASE):
             return await self._origin_page(prefix, cursor[1:])
         scope = self._scope()

@@ -33,8 +33,7 @@ from mesi_cache.core.messages import (
     RecordResponse,
 )
 from mesi_cache.core.step import Step
-from mesi_cache.node import cluster_responses
-from mesi_cache.node.backup_status import BackupStatus
+from mesi_cache.node import backup_status, cluster_responses
 from mesi_cache.node.cluster_responses import (
     Member,
     MembershipChange,
@@ -200,12 +199,11 @@ class MembershipChanges:
     def _record_peer(self, hello: PeerHello) -> None:
         first_epoch = {hello.name: hello.epoch}
         self._peers.known_peers |= first_epoch
-        self._store_later(
-            lambda state: replace(state, known_peers={**first_epoch, **state.known_peers})
+        self._tasks.spawn(
+            self._try_store(
+                lambda state: replace(state, known_peers=first_epoch | state.known_peers)
+            )
         )
-
-    def _store_later(self, update: Callable[[StoredMembership], StoredMembership]) -> None:
-        self._tasks.spawn(self._try_store(update))
 
     async def _try_store(self, update: Callable[[StoredMembership], StoredMembership]) -> None:
         try:
@@ -216,7 +214,9 @@ class MembershipChanges:
     def on_moved(self, name: str, url: str) -> None:
         """Store the new address of a member."""
         log.info("%s has moved to %s", self._machine.id_of(name), url)
-        self._store_later(lambda state: replace(state, addresses={**state.addresses, name: url}))
+        self._tasks.spawn(
+            self._try_store(lambda state: replace(state, addresses={**state.addresses, name: url}))
+        )
 
     async def _discover_peers(self) -> None:
         """Resume grants after dialing every peer, since any of them may report a lost disk."""
@@ -400,11 +400,13 @@ class MembershipChanges:
         """Return the body of `GET /members`."""
         membership, connected = self._machine.membership, self._peers.connected
         members = membership.members
-        backups, change = BackupStatus(self._machine), None
+        change = None
 
         def describe_member(name: str) -> Member:
             is_connected = name == self._me or name in connected
-            return backups.describe_member(name, self._url_of(name), connected=is_connected)
+            return backup_status.describe_member(
+                self._machine, name, self._url_of(name), connected=is_connected
+            )
 
         # A decided change counts before the switch, which can spend seconds on deleting backups.
         changing = members if members.previous else self._adopting
@@ -425,7 +427,7 @@ class MembershipChanges:
             version=members.version,
             members=[describe_member(name) for name in members.names],
             change=change,
-            backups=backups.describe(now_ms()),
+            backups=backup_status.describe(self._machine, now_ms()),
             warnings=self.shared_process_warnings(),
         )
 

@@ -31,8 +31,9 @@ from mesi_cache.core.messages import (
 from mesi_cache.core.replication_messages import Replicated
 from mesi_cache.core.settings import Settings
 from mesi_cache.core.step import Step, Unavailable
+from mesi_cache.errors import ListingUnsupportedError
 from mesi_cache.metrics import Metrics
-from mesi_cache.node.backup_status import RESTART_EFFECTS, BackupStatus
+from mesi_cache.node import backup_status
 from mesi_cache.node.bulk_delete import BulkDeleter
 from mesi_cache.node.client_calls import ClientCalls
 from mesi_cache.node.cluster_view import ClusterView
@@ -53,6 +54,7 @@ from mesi_cache.node.results import KeyPage
 from mesi_cache.node.transition_log import TransitionLogger
 from mesi_cache.storage.damage import LostFileError, describe_unaccepted_loss
 from mesi_cache.storage.main_memory import MainMemory
+from mesi_cache.storage.origin.origins import CANNOT_LIST
 from mesi_cache.storage.store_factory import describe_store, store_kind
 from mesi_cache.transport.peers import PeerCallbacks, PeerHello, Peers
 from mesi_cache.transport.wire import (
@@ -184,7 +186,6 @@ class NodeDriver(ClientCalls):
         self._batches: list[tuple[PeerHello, Sequence[WireMessage]]] = []  # For the next step.
         self.diagnostics = Diagnostics(config, machine, memory, node_metrics, queries)
         self._started_ms = now_ms()
-        self._backup_status = BackupStatus(machine)
         self.near_sessions = NearSessions(
             machine, memory, executor, lambda: self._rejection_reason(0)
         )
@@ -250,6 +251,8 @@ class NodeDriver(ClientCalls):
         """
         if reason := self._rejection_reason(0):
             return Unavailable(True, reason)
+        if self._config.has_http_origin:
+            raise ListingUnsupportedError(CANNOT_LIST)
         return await self._key_listing.page(prefix, cursor)
 
     def metrics_json(self) -> dict[str, object]:
@@ -296,8 +299,8 @@ class NodeDriver(ClientCalls):
         is_looking = self.membership.is_discovering or self.guard.is_held
         if is_looking or not self.peers.has_tried_all:
             return "Looking for the other members"
-        backups_reason = self._backup_status.not_ready_reason(
-            now_ms(), self._started_ms, self.peers.stopped
+        backups_reason = backup_status.not_ready_reason(
+            self.machine, now_ms(), self._started_ms, self.peers.stopped
         )
         if backups_reason:
             return ". ".join((backups_reason, *self.peers.describe_failures()))
@@ -320,17 +323,20 @@ class NodeDriver(ClientCalls):
             *self._disk_monitor.warnings(),
             *self.membership.change_warnings(),
             *self.peers.describe_store_mismatches(),
-            *self._backup_status.warnings(now_ms(), self._config.copies),
+            *backup_status.list_warnings(self.machine, now_ms(), self._config.copies),
             *filter(
                 None, [describe_unaccepted_loss(loss, self._config.data_dir, self._config.store)]
             ),
-            *self._backup_status.unavailable_homes(now_ms(), self.peers.connected),
+            *backup_status.describe_unavailable_homes(self.machine, now_ms(), self.peers.connected),
             *self.peers.links.peer_warnings(),
         ]
 
     def is_expected(self, problem: str) -> bool:
         """Return whether a planned restart explains a warning or a reason for not being ready."""
-        return problem.endswith(RESTART_EFFECTS) and self.peers.links.is_restart_in_progress()
+        return (
+            problem.endswith(backup_status.RESTART_EFFECTS)
+            and self.peers.links.is_restart_in_progress()
+        )
 
     # --- Peer callbacks ---
 

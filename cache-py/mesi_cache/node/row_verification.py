@@ -7,7 +7,7 @@ member that finds damage repairs itself as usual, and the change is accepted aft
 
 import asyncio
 import logging
-from collections.abc import Iterable
+from collections.abc import Sequence
 from typing import Final
 
 from mesi_cache.node.file_scan import scan_database
@@ -40,9 +40,8 @@ class RowVerification:
         self._valid_until_s = 0.0  # Until when its result counts, on the event loop's clock.
         self._has_passed = False
 
-    async def find_unverified(self, names: Iterable[str]) -> list[str]:
+    async def find_unverified(self, names: Sequence[str]) -> list[str]:
         """Return the members that have found damage, or have not finished within `TIMEOUT_S`."""
-        names = list(names)
         responses = await asyncio.gather(
             *(
                 self._queries.send(name, VerifyRequest(0), VerifyResponse, TIMEOUT_S)

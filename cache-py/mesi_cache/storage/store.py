@@ -212,9 +212,6 @@ class LocalStore:
     needs_save = False
     warnings: Sequence[str] = ()
 
-    def check_listable(self) -> None:
-        """Do nothing, because the store can list its keys."""
-
     async def list_origin_keys(self, prefix: str, cursor: str) -> tuple[list[str], str | None]:
         """Return no keys, because there is no origin."""
         return [], None

@@ -50,9 +50,6 @@ class FakeOrigin:
     async def may_evict(self) -> bool:
         return self.evicts
 
-    def check_listable(self) -> None:
-        pass
-
     async def list_keys(self, prefix: str, cursor: str) -> tuple[list[str], str | None]:
         return [key for key in self.values if key.startswith(prefix)], None
 

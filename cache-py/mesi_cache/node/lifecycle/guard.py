@@ -9,8 +9,7 @@ A member that finds damage is not held. It withdraws (see `disk_monitor.py`), an
 rows until the others have taken over.
 
 A majority can bootstrap without the other members. Its directories supersede no earlier ones, so
-they become outdated when a member of the real cluster returns. An empty member does not bootstrap
-once it has met a peer whose release is too old for a link.
+they become outdated when a member of the real cluster returns.
 
 If all members get empty directories in turn, the cache must serve either all keys or none. It
 cannot always start empty, because one member may have copied keys, and another's real volume may

@@ -302,12 +302,6 @@ class OriginStore(FileStore):
         origin_text = None if origin_value is None else origin_value.value
         return not own_digests.isdisjoint(known_digests(origin_text))
 
-    # --- Listing ---
-
-    def check_listable(self) -> None:
-        """Raise `ListingUnsupportedError` if the origin cannot list its keys."""
-        self._origin.check_listable()
-
     async def list_origin_keys(self, prefix: str, cursor: str) -> tuple[list[str], str | None]:
         """Return some of the origin's keys that start with `prefix`, and the next cursor."""
         return await self._origin.list_keys(prefix, cursor)

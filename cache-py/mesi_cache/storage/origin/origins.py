@@ -36,7 +36,7 @@ MAX_CONCURRENT_REQUESTS = 64
 PROBE_KEY = "mesi_cache-probe"  # Need not exist. A 404 also shows that the origin works.
 
 _UNSAFE_KEY = "the key has an empty, '.' or '..' segment"
-_CANNOT_LIST = "The store is an HTTP origin, which cannot list its keys: delete them by name"
+CANNOT_LIST = "The store is an HTTP origin, which cannot list its keys: delete them by name"
 
 
 class WriteRejectedError(Exception):
@@ -108,9 +108,6 @@ class Origin(Protocol):
     async def put(self, changes: Sequence[OriginWrite]) -> list[PutResult]:
         """Apply `changes`. Return None for each success and an exception for each failure."""
 
-    def check_listable(self) -> None:
-        """Raise `ListingUnsupportedError` unless `list_keys` is supported."""
-
     async def list_keys(self, prefix: str, cursor: str) -> tuple[list[str], str | None]:
         """Return some keys that start with `prefix`, and the next cursor (None at the end).
 
@@ -162,13 +159,9 @@ class HttpOrigin:
             *(self._call_with_timeout(self._put, change, timeout_s=timeout_s) for change in changes)
         )
 
-    def check_listable(self) -> None:
-        """Raise `ListingUnsupportedError`, because HTTP has no way to list resources."""
-        raise ListingUnsupportedError(_CANNOT_LIST)
-
     async def list_keys(self, prefix: str, cursor: str) -> tuple[list[str], str | None]:
         """Raise `ListingUnsupportedError`, because HTTP has no way to list resources."""
-        raise ListingUnsupportedError(_CANNOT_LIST)
+        raise ListingUnsupportedError(CANNOT_LIST)
 
     async def register(self, home: str) -> bool:
         """Return False, because an HTTP origin has nowhere to record registrations."""

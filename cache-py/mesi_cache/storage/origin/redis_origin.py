@@ -214,9 +214,6 @@ class RedisOrigin:
             return False
         return not ttl_ms or bool(0 <= await connection.pttl(name) <= ttl_ms)
 
-    def check_listable(self) -> None:
-        """Do nothing, because Redis can list its keys."""
-
     async def list_keys(self, prefix: str, cursor: str) -> tuple[list[str], str | None]:
         """Return the cache's keys in one step of a SCAN, and the next cursor (None at the end)."""
         pattern = re.sub(r"[\[\]*?\\]", r"\\\g<0>", self._prefix + prefix) + "*"
