@@ -68,7 +68,7 @@ class CacheClient(BlockingCache, Blocking[client.CacheClient]):
         self._source = ResultSource(
             self._socket_client.find,
             self.delete,
-            lambda: self.inner()._memoize_target()[0],
+            lambda: self.inner()._memoize_cache,
             kwargs.get("serializer"),
             NameRegistry(),
         )

@@ -14,10 +14,9 @@ import msgspec
 
 from mesi_cache.client import protocol
 from mesi_cache.client.cluster import DELETE_MANY, WRITE_MANY, Cluster
-from mesi_cache.client.memoize import Cache, Memoizer, Shared
+from mesi_cache.client.memoize import Memoizer, Shared
 from mesi_cache.client.memoize.computations import RECHECK_INTERVAL_S
 from mesi_cache.client.operations import (
-    CacheOperations,
     ReadResponse,
     WriteResponse,
     found_or_raise,
@@ -41,7 +40,7 @@ DEFAULT_TIMEOUT_S = 5.0
 MISS_AFTER_S = 1.0  # With `miss_on_outage`, a read that takes this long is a miss.
 
 
-class CacheClient(CacheOperations, Memoizer, AsyncOnly):
+class CacheClient(Memoizer, AsyncOnly):
     """An asyncio client for a running cache cluster.
 
     The client connects on first use. It retries a failed request on the other nodes until
@@ -117,7 +116,7 @@ class CacheClient(CacheOperations, Memoizer, AsyncOnly):
         self._reader = Reader(self._cluster, capacity)
         if capacity:
             self._codec = LocalValueCodec(serializer)
-        self._memoize_cache = _MemoizeCache(self._cluster, self._reader)
+        self._memoize_cache: _MemoizeCache = _MemoizeCache(self._cluster, self._reader)
 
     def _create_transport(self) -> Transport:
         return AsyncioTransport()
@@ -199,9 +198,6 @@ class CacheClient(CacheOperations, Memoizer, AsyncOnly):
             return Unavailable(row.definite, row.reason)
         return ClearProgress(row.deleted, row.next)
 
-    def _memoize_target(self) -> tuple[Cache, Serializer | None]:
-        return self._memoize_cache, self._codec.serializer
-
 
 class _MemoizeCache:
     """The cache interface that `memoize` needs, over HTTP."""
@@ -232,9 +228,6 @@ class _MemoizeCache:
     async def change(self, key: str, operation: Operation) -> Outcome:
         row = await self._cluster.send_write(key, *protocol.encode_write(key, operation))
         return outcome_or_raise(protocol.to_write_response(operation, row), key)
-
-    async def delete(self, key: str) -> bool:
-        return (await self.change(key, Delete())).status == "done"
 
     async def changed(self, key: str, within_s: float) -> None:
         """Wait for the whole time, because a client receives no notifications."""

@@ -407,10 +407,7 @@ class CacheOperations(ABC):
             CacheUnavailable: Some keys may remain. It is safe to repeat the call.
             ListingUnsupportedError: The backing store is an HTTP origin.
         """
-        return await self._clear(check_prefix(prefix))
-
-    async def _clear(self, prefix: str) -> int:
-        """Delete all keys that start with `prefix`, and return their number."""
+        check_prefix(prefix)
         deleted = 0
         cursor: str | None = ""
         while cursor is not None:

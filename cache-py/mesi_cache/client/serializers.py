@@ -5,8 +5,9 @@ import pickle
 from collections.abc import Iterable
 from typing import Any, Protocol
 
-from mesi_cache.client import validation
-from mesi_cache.core.records import MAX_INTEGER
+import msgspec
+
+from mesi_cache.core.records import MAX_INTEGER, compact
 from mesi_cache.core.stored_form import (
     MARKER_START,
     UNREADABLE,
@@ -15,6 +16,7 @@ from mesi_cache.core.stored_form import (
     wrap_bytes,
 )
 from mesi_cache.errors import InvalidArgument, UnreadableValue, invalid_argument
+from mesi_cache.vendor.nodekit.formats import json_codec
 
 MAX_VERIFIED_BYTES = 32 << 20
 _VERIFIED_ENTRY_BYTES = 300  # The approximate overhead of remembering one value.
@@ -22,6 +24,8 @@ _SIGNATURE_BYTES = 32
 _SIGNING_CONTEXT = b"mesi_cache.PickleSerializer"  # Part of every stored signature.
 # Loading data with these modules can run arbitrary code.
 _UNSAFE_MODULES = frozenset({"pickle", "_pickle", "cloudpickle", "dill", "jsonpickle", "marshal"})
+# Slower than `json_codec.decode`, but accepts huge numbers.
+_decode_any_size = msgspec.json.Decoder(float_hook=float).decode
 
 
 class Serializer(Protocol):
@@ -189,8 +193,10 @@ class ValueCodec:
             if type(value) is not bytes:
                 raise TypeError("value: it would be read back as bytes: convert it with bytes()")
             return wrap_bytes(value)
-        try:
-            text = validation.encode(value)
+        try:  # A `Raw` value is JSON text already.
+            text = (
+                compact(value) if type(value) is msgspec.Raw else json_codec.to_json(value, "value")
+            )
         except InvalidArgument:
             raise
         except TypeError as e:
@@ -205,7 +211,10 @@ class ValueCodec:
         if data is None:
             if text == UNREADABLE:
                 raise UnreadableValue(key, UNREADABLE_REASON)
-            return validation.decode(text)
+            try:
+                return json_codec.decode(text)
+            except msgspec.ValidationError:  # A number is outside the range of float.
+                return _decode_any_size(text)
         if self.serializer is None:
             return data
         try:

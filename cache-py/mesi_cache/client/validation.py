@@ -1,11 +1,7 @@
-"""Validation of the keys and durations that Python callers pass in, and the JSON encoding."""
+"""Validation of the keys and durations that Python callers pass in."""
 
 from datetime import timedelta
-from typing import Any
 
-import msgspec
-
-from mesi_cache.core.records import compact
 from mesi_cache.core.stored_form import (
     MAX_KEY_BYTES,
     MAX_PREFIX_BYTES,
@@ -13,16 +9,12 @@ from mesi_cache.core.stored_form import (
     shorten_key,
 )
 from mesi_cache.errors import invalid_argument
-from mesi_cache.vendor.nodekit.formats import json_codec
 
 MAX_TTL_S = 10 * 365 * 86_400
 MAX_IDEMPOTENCY_KEY_LENGTH = 256
 
 type Duration = float | timedelta
 """A number of seconds, or a `timedelta`."""
-
-# Slower than `json_codec.decode`, but accepts huge numbers.
-_decode_any_size = msgspec.json.Decoder(float_hook=float).decode
 
 
 def check_key(key: str) -> str:
@@ -69,26 +61,6 @@ def check_idempotency_key(idempotency_key: object) -> None:
             f"idempotency_key: expected 1 to {MAX_IDEMPOTENCY_KEY_LENGTH} characters, "
             f"got {len(idempotency_key)}"
         )
-
-
-def decode(text: bytes | msgspec.Raw) -> Any:
-    """Decode a stored value as `json.loads` would."""
-    try:
-        return json_codec.decode(text)
-    except msgspec.ValidationError:  # A number is outside the range of float.
-        return _decode_any_size(text)
-
-
-def encode(value: Any) -> bytes:
-    """Encode `value` as JSON.
-
-    Raises:
-        TypeError: The value contains a type that would not survive a round trip.
-        InvalidArgument: The value is not representable in JSON.
-    """
-    if type(value) is msgspec.Raw:  # Already JSON text.
-        return compact(value)
-    return json_codec.to_json(value, "value")
 
 
 def ttl_to_ms(ttl: Duration | None, name: str = "ttl") -> int:

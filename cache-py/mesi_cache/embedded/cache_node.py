@@ -19,7 +19,7 @@ from typing import Any, Self
 
 import msgspec
 
-from mesi_cache.client.memoize import Cache, Memoizer, Shared
+from mesi_cache.client.memoize import Memoizer, Shared
 from mesi_cache.client.operations import found_or_raise
 from mesi_cache.client.serializers import Serializer
 from mesi_cache.client.validation import check_key
@@ -159,6 +159,7 @@ class CacheNode(MemberOperations, Memoizer, AsyncOnly):
         member = EmbeddedMember(slots, config_for if is_list else None, self._update_hit_path)
         super().__init__(member, serializer, miss_on_outage=miss_on_outage)
         self.memoized = Shared()
+        self._memoize_cache = self
         self._hit_path: _HitPath = _NO_HIT_PATH
         self._next_sample_ms = 0.0
 
@@ -296,18 +297,15 @@ class CacheNode(MemberOperations, Memoizer, AsyncOnly):
             return None
         return node.lookup(key)
 
-    async def change(self, key: str, operation: Operation, once: str | None = None) -> Outcome:
+    async def change(self, key: str, operation: Operation) -> Outcome:
         """Apply a low-level operation from `core.records`, and return its outcome."""
-        return await self._apply(key, operation, once)
+        return await self._apply(key, operation)
 
     async def changed(self, key: str, within_s: float) -> None:
         """Wait until this node's line for `key` changes state, for at most `within_s` seconds."""
         if not self._member.is_current():
             return await self._member.call(self.changed, key, within_s)
         return await self._member.require_node().wait_for_change(key, within_s)
-
-    def _memoize_target(self) -> tuple[Cache, Serializer | None]:
-        return self, self._codec.serializer
 
 
 def _to_argv(flags: Mapping[str, object]) -> list[str]:

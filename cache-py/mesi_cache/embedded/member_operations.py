@@ -208,5 +208,5 @@ class ThreadOperations(MemberOperations):
     async def _touch(self, key: str, ttl_ms: int) -> WriteResponse:
         return self.run(super()._touch, key, ttl_ms)
 
-    async def _clear(self, prefix: str) -> int:
-        return self.run(super()._clear, prefix)
+    async def _clear_step(self, prefix: str, cursor: str) -> ClearProgress | Unavailable:
+        return self.run(super()._clear_step, prefix, cursor)

@@ -88,7 +88,7 @@ def test_outage_probe_is_restarted(
     async def main(loop: StreamLoop) -> None:
         worker = await workers.start(nodes(1, tmp_path)[0])
         fail_once(monkeypatch, CircuitBreaker, "_responds")
-        breaker = worker.cache.memoized.breaker(worker.cache)
+        breaker = worker.cache.memoized.computations(worker.cache).breaker
         breaker._open_circuit("k")
         await until(lambda: not breaker._probes, "the probe has succeeded")
         assert await worker.call(breaker.read("k")) is None

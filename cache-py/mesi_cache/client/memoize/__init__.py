@@ -1,5 +1,5 @@
 """The implementation of `@cache.memoize`. Start with `decorator.py`."""
 
-from mesi_cache.client.memoize.decorator import Cache, Memoized, Memoizer, Shared, memoize
+from mesi_cache.client.memoize.decorator import Cache, Memoizer, Shared
 
-__all__ = ["Cache", "Memoized", "Memoizer", "Shared", "memoize"]
+__all__ = ["Cache", "Memoizer", "Shared"]

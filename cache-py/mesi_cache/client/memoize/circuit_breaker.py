@@ -25,8 +25,8 @@ PROBE_INTERVAL_S = 0.5
 MAX_PROBE_CANDIDATES = 1_000
 
 
-class Cache(Protocol):
-    """The part of `CacheNode` that the circuit breaker uses."""
+class KeyAccess(Protocol):
+    """The access to undecoded values that `CacheNode` and `CacheClient` give to `memoize`."""
 
     async def read(self, key: str) -> Found | None:
         """Return the JSON text and version of `key`, or raise `CacheUnavailable`."""
@@ -36,6 +36,9 @@ class Cache(Protocol):
 
     def home(self, key: str) -> str:
         """Return the name of the key's home."""
+
+    async def changed(self, key: str, within_s: float) -> None:
+        """Wait until `key` may have changed, for at most `within_s` seconds."""
 
 
 class CircuitBreaker:
@@ -49,7 +52,9 @@ class CircuitBreaker:
         backlog_moved_s: Returns when a request last left the queues of an HTTP client.
     """
 
-    def __init__(self, cache: Cache, backlog_moved_s: Callable[[], float] | None = None) -> None:
+    def __init__(
+        self, cache: KeyAccess, backlog_moved_s: Callable[[], float] | None = None
+    ) -> None:
         self._cache = cache
         self._backlog_moved_s = backlog_moved_s
         self._warnings = RateLimitedLogger()

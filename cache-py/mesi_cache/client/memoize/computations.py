@@ -44,13 +44,12 @@ import weakref
 from collections.abc import Awaitable, Callable
 from contextlib import suppress
 from itertools import count
-from typing import Any, NamedTuple, Protocol
+from typing import Any, NamedTuple
 
 import msgspec
 
 from mesi_cache.client.memoize.cached_function import CachedFunction
-from mesi_cache.client.memoize.circuit_breaker import Cache as GuardedCache
-from mesi_cache.client.memoize.circuit_breaker import CircuitBreaker
+from mesi_cache.client.memoize.circuit_breaker import CircuitBreaker, KeyAccess
 from mesi_cache.client.memoize.claims import Claim, ClaimWriter, now_s, parse_claim
 from mesi_cache.client.validation import MAX_TTL_S
 from mesi_cache.core.log_labels import label_key
@@ -71,13 +70,6 @@ MAX_RERUN_CHECKS_PER_S = 500  # How often all callers together look for the resu
 type _Run = asyncio.Task[bytes]  # One call of the function, including the write of its result.
 type Compute = Callable[[], Awaitable[bytes]]
 """Runs the function and returns its encoded result, which is a JSON object."""
-
-
-class WatchableCache(GuardedCache, Protocol):
-    """The part of a cache that computations use."""
-
-    async def changed(self, key: str, within_s: float) -> None:
-        """Wait until `key` may have changed, for at most `within_s` seconds."""
 
 
 class ComputationAbandonedError(Exception):
@@ -118,7 +110,7 @@ class Computations:
     """
 
     def __init__(
-        self, cache: WatchableCache, backlog_moved_s: Callable[[], float] | None = None
+        self, cache: KeyAccess, backlog_moved_s: Callable[[], float] | None = None
     ) -> None:
         self._cache = cache
         self.breaker = CircuitBreaker(cache, backlog_moved_s)

@@ -8,9 +8,8 @@ import asyncio
 import functools
 import inspect
 import weakref
-from abc import ABC, abstractmethod
 from collections.abc import Awaitable, Callable, Coroutine
-from typing import Any, Concatenate, Protocol, Self, cast, overload
+from typing import Any, Concatenate, Protocol, Self, overload
 
 from msgspec import UNSET
 
@@ -20,25 +19,22 @@ from mesi_cache.client.memoize.cached_function import (
     is_in_progress,
     mark_in_progress,
 )
-from mesi_cache.client.memoize.circuit_breaker import CircuitBreaker
-from mesi_cache.client.memoize.computations import Computations, WatchableCache
+from mesi_cache.client.memoize.circuit_breaker import KeyAccess
+from mesi_cache.client.memoize.computations import Computations
 from mesi_cache.client.memoize.methods import MemoizedMethod
 from mesi_cache.client.memoize.names import NameRegistry
-from mesi_cache.client.serializers import Serializer
+from mesi_cache.client.operations import CacheOperations
 from mesi_cache.client.validation import Duration, ttl_to_ms
 from mesi_cache.core.step import Found
 
 
-class Cache(WatchableCache, Protocol):
+class Cache(KeyAccess, Protocol):
     """The part of a cache that `memoize` uses."""
 
     memoized: Shared
 
     def held(self, key: str) -> Found | None:
         """Return a local hit without waiting, or None."""
-
-    async def delete(self, key: str) -> bool:
-        """Delete `key`, and return whether it existed."""
 
 
 class Memoized[**P, T](Protocol):
@@ -91,10 +87,6 @@ class Shared:
             weakref.WeakKeyDictionary()
         )
 
-    def breaker(self, cache: Cache) -> CircuitBreaker:
-        """Return the circuit breaker of the running event loop."""
-        return self.computations(cache).breaker
-
     def computations(self, cache: Cache) -> Computations:
         """Return the computations of the running event loop."""
         loop = asyncio.get_running_loop()
@@ -108,12 +100,10 @@ class Shared:
             await computations.breaker.reset()
 
 
-class Memoizer(ABC):
-    """A mixin that provides the `memoize` method."""
+class Memoizer(CacheOperations):
+    """The operations of a cache for asyncio, together with the `memoize` method."""
 
-    @abstractmethod
-    def _memoize_target(self) -> tuple[Cache, Serializer | None]:
-        """Return the cache that stores the results, and its serializer."""
+    _memoize_cache: Cache
 
     @overload
     def memoize[**P, T](self, function: Callable[P, Awaitable[T]], /) -> Memoized[P, T]: ...
@@ -206,56 +196,32 @@ class Memoizer(ABC):
         Raises:
             TypeError: The function is not a coroutine function, or it needs a `prefix`.
         """
-        cache, serializer = self._memoize_target()
-        decorate = memoize(
-            cache,
-            ttl=ttl,
-            prefix=prefix,
-            key=key,
-            type=type,
-            serializer=serializer,
-            rerun_after=rerun_after,
-        )
+        ttl_to_ms(ttl)  # Reject an invalid value before any function is decorated.
+        ttl_to_ms(rerun_after, "rerun_after")
+        options = {
+            "ttl": ttl,
+            "prefix": prefix,
+            "key": key,
+            "type": type,
+            "rerun_after": rerun_after,
+        }
+        decorate = functools.partial(self._decorate, options=options)
         return decorate if function is None else decorate(function)
 
-
-def memoize[**P, T](
-    cache: Cache,
-    *,
-    ttl: Duration | None,
-    prefix: str | None,
-    key: Callable[..., str] | None,
-    type: Any,
-    serializer: Serializer | None = None,
-    rerun_after: Duration | None = RERUN_AFTER_S,
-) -> Callable[[Callable[P, Awaitable[T]]], Memoized[P, T]]:
-    """Create the decorator. `Memoizer.memoize` documents the arguments."""
-    ttl_to_ms(ttl)  # Reject an invalid value before any function is decorated.
-    ttl_to_ms(rerun_after, "rerun_after")
-
-    def decorate(function: Callable[P, Awaitable[T]]) -> Memoized[P, T]:
-        decorated: Any = function
-        if isinstance(decorated, staticmethod):
-            return cast("Memoized[P, T]", staticmethod(decorate(decorated.__func__)))
-        if isinstance(decorated, classmethod):
-            method: Any = decorate(decorated.__func__)
-            return cast("Memoized[P, T]", MemoizedMethod(method.__wrapped__, is_classmethod=True))
+    def _decorate(self, function: Any, options: dict[str, Any]) -> Any:
+        if isinstance(function, staticmethod):
+            return staticmethod(self._decorate(function.__func__, options))
+        if isinstance(function, classmethod):
+            method = self._decorate(function.__func__, options)
+            return MemoizedMethod(method.__wrapped__, is_classmethod=True)
         if not inspect.iscoroutinefunction(function):
             raise TypeError(f"memoize: {function!r} is not a coroutine function")
-        cached = CachedFunction(
-            function,
-            serializer,
-            cache.memoized.names,
-            ttl=ttl,
-            prefix=prefix,
-            key=key,
-            type=type,
-            rerun_after=rerun_after,
-        )
+        cache = self._memoize_cache
+        cached = CachedFunction(function, self._codec.serializer, cache.memoized.names, **options)
         key_of = cached.key_of
 
         @functools.wraps(function)
-        async def memoized(*args: P.args, **kwargs: P.kwargs) -> Any:
+        async def memoized(*args: Any, **kwargs: Any) -> Any:
             cache_key = key_of(*args, **kwargs)
             value = cached.decode_hit(cache.held(cache_key), cache.held(cached.generation_key))
             if value is not UNSET:
@@ -263,16 +229,14 @@ def memoize[**P, T](
             call = functools.partial(function, *args, **kwargs)
             return await _load_or_compute(cache, cached, cache_key, call)
 
-        async def invalidate(*args: P.args, **kwargs: P.kwargs) -> bool:
-            return await cache.delete(key_of(*args, **kwargs))
+        async def invalidate(*args: Any, **kwargs: Any) -> bool:
+            return await self.delete(key_of(*args, **kwargs))
 
         async def invalidate_all() -> None:
-            await cache.delete(cached.generation_key)
+            await self.delete(cached.generation_key)
 
         vars(memoized).update(key=key_of, invalidate=invalidate, invalidate_all=invalidate_all)
-        return cast("Memoized[P, T]", MemoizedMethod(memoized) if key_of.is_method else memoized)
-
-    return decorate
+        return MemoizedMethod(memoized) if key_of.is_method else memoized
 
 
 async def _load_or_compute(

@@ -85,20 +85,9 @@ def _to_tag_and_content(value: Any) -> tuple[str, Any]:
 
 
 def remove_tags(tagged: Any) -> Any:
-    """Reverse `add_tags`.
-
-    Raises:
-        ValueError: The input is not a tagged form, or it names a class that has changed.
-    """
-    try:
-        return _remove_tags(tagged)
-    except (TypeError, LookupError, OSError, msgspec.MsgspecError) as e:
-        raise ValueError(f"invalid tagged value: {e!r}") from e
-
-
-def _remove_tags(tagged: Any) -> Any:
+    """Reverse `add_tags`. Invalid input or a class that has changed can raise any exception."""
     if isinstance(tagged, list):
-        return [_remove_tags(item) for item in tagged]
+        return [remove_tags(item) for item in tagged]
     if not isinstance(tagged, dict):
         return tagged
     ((tag, content),) = tagged.items()
@@ -106,9 +95,9 @@ def _remove_tags(tagged: Any) -> Any:
     if cls in STRING_TYPES:
         return msgspec.convert(content, cls)
     if cls in _COLLECTIONS:
-        return cls(_remove_tags(content))
+        return cls(remove_tags(content))
     if cls in _MAPPINGS:
-        return cls(dict(_remove_tags(content)))
+        return cls(dict(remove_tags(content)))
     return _from_special_tag(tag, content)
 
 
@@ -121,15 +110,15 @@ def _from_special_tag(tag: str, content: Any) -> Any:
         case "zoned", [text, zone, fold]:
             return datetime.datetime.fromisoformat(text).replace(tzinfo=ZoneInfo(zone), fold=fold)
         case "defaultdict", [factory, items]:
-            return defaultdict(_DEFAULT_FACTORIES[factory], _remove_tags(items))
+            return defaultdict(_DEFAULT_FACTORIES[factory], remove_tags(items))
         case "enum", [str(module), str(name), value]:
             cls = find_class(module, name)
             if issubclass(cls, Enum):
-                return cls(_remove_tags(value))
+                return cls(remove_tags(value))
         case "namedtuple", [str(module), str(name), fields, items]:
             cls = find_class(module, name)
             if issubclass(cls, tuple) and getattr(cls, "_fields", None) == tuple(fields):
-                return tuple.__new__(cls, _remove_tags(items))
+                return tuple.__new__(cls, remove_tags(items))
         case _:
             pass
     raise ValueError(f"unknown type tag or class: {tag}")
