@@ -15,7 +15,7 @@ backups cannot cancel writes at all, so there the later write proceeds.
 
 import math
 import time
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Mapping, Sequence
 from itertools import chain
 from typing import NamedTuple
 
@@ -31,6 +31,7 @@ from mesi_cache.client.protocol import (
 )
 from mesi_cache.client.routing import SLOW_RESPONSE_S, HomeRouter
 from mesi_cache.client.write_ids import CLEAR_KEY, LabeledWrite
+from mesi_cache.core.batches import split_by_size
 from mesi_cache.core.step import FORGOTTEN_REASON
 from mesi_cache.core.stored_form import MAX_BATCH, is_safe_path
 from mesi_cache.errors import CacheError
@@ -295,7 +296,7 @@ class Cluster:
     ) -> dict[str, Row]:
         """Send the JSON item of each key, in as many requests as needed. Return a row per key."""
         rows: dict[str, Row] = {}
-        batches = list(_split_into_batches(items))
+        batches = list(split_by_size(items, lambda key: len(items[key]), BATCH_BYTES, MAX_BATCH))
         if len(batches) > 1:
             # A node rejects a whole batch if it is too large, or has a key that is unsafe for an
             # HTTP origin. Such a batch goes first, so that the call fails before any change.
@@ -399,17 +400,3 @@ def _may_resend(route: BatchRoute, row: Row) -> bool:
     if row.definite is None:
         return row.error == RESPONSE_FULL
     return row.definite or route.safety is Safety.READ
-
-
-def _split_into_batches(items: Mapping[str, bytes]) -> Iterator[list[str]]:
-    """Group the keys of `items` into batches of at most `MAX_BATCH` keys and `BATCH_BYTES`."""
-    keys: list[str] = []
-    size = 0
-    for key, item in items.items():
-        if keys and (len(keys) == MAX_BATCH or size + len(item) > BATCH_BYTES):
-            yield keys
-            keys, size = [], 0
-        keys.append(key)
-        size += len(item)
-    if keys:
-        yield keys

@@ -11,11 +11,13 @@ Start at `machine.py`, which connects these parts:
     membership/       Joins and leaves (`change.py`).
     near/             The copies in clients' near caches.
 
-Those parts share the types in these modules:
+Those parts share these modules:
 
     step.py                  The effects, and the responses to clients.
     records.py               Stored values and the operations on them.
     stored_form.py           Binary values and long keys.
+    batches.py               Limits the size of a batch.
+    log_labels.py            Keeps long keys out of messages.
     members.py               The member list.
     view.py                  The assignment of keys to homes and backups.
     view_state.py            What a member stores about views.

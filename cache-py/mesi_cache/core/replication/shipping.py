@@ -13,15 +13,16 @@ A home stops waiting for a follower only when a new view excludes that member.
 """
 
 from collections import deque
-from collections.abc import Callable, Iterator
+from collections.abc import Callable
 from dataclasses import dataclass, field
 
+from mesi_cache.core.batches import split_by_size
 from mesi_cache.core.messages import CLIENTS, Grant, Message, OwnerWriteAck, Replicate
 from mesi_cache.core.records import LogEntry
 from mesi_cache.core.step import NEVER, Step
 from mesi_cache.core.view import ViewPlacement
 
-MAX_BATCH_BYTES = 1 << 20  # A batch ends at this size, because links drop oversized messages.
+MAX_BATCH_BYTES = 1 << 20  # Limits a batch, because links drop oversized messages.
 MAX_RESEND_BYTES = 1 << 20  # Per follower and attempt. The rest follows with each confirmation.
 MAX_HELD_MESSAGES = 10_000  # Per batch. Further messages are dropped, and the requesters retry.
 ENTRY_OVERHEAD_BYTES = 100
@@ -93,7 +94,8 @@ class LogShipper:
                 groups.setdefault(followers, []).append(entry)
         first_new_index = self.last_index + 1
         for followers, entries in groups.items():
-            for part in _split(entries) if len(entries) > 1 else (entries,):
+            is_single = len(entries) == 1  # The usual case, which needs no measuring.
+            for part in [entries] if is_single else split_by_size(entries, _size, MAX_BATCH_BYTES):
                 self._add_batch(step, followers, part)
         if self.unconfirmed:
             self._hold_revealing_messages(step, first_new_index)
@@ -230,14 +232,3 @@ def _size(entry: LogEntry) -> int:
     value = entry.record and entry.record.value
     result = entry.outcome and entry.outcome.value
     return ENTRY_OVERHEAD_BYTES + len(value or b"") + len(result or b"")
-
-
-def _split(entries: list[LogEntry]) -> Iterator[list[LogEntry]]:
-    """Divide `entries` into parts that exceed `MAX_BATCH_BYTES` by at most one entry."""
-    start = size = 0
-    for index, entry in enumerate(entries):
-        if size >= MAX_BATCH_BYTES:
-            yield entries[start:index]
-            start, size = index, 0
-        size += _size(entry)
-    yield entries[start:]

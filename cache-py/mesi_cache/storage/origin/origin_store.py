@@ -34,13 +34,14 @@ with an origin therefore has no backups.
 import asyncio
 import logging
 import time
-from collections.abc import Iterable, Iterator, Mapping, Sequence
+from collections.abc import Iterable, Mapping, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import suppress
 from dataclasses import dataclass, field, replace
 
 import msgspec
 
+from mesi_cache.core.batches import split_by_size
 from mesi_cache.core.log_labels import label_key
 from mesi_cache.core.records import LogEntry, Record
 from mesi_cache.storage.database.file_store import FileStore
@@ -469,7 +470,9 @@ class OriginStore(FileStore):
     async def _put_in_chunks(self, changes: Sequence[OriginWrite]) -> list[PutResult]:
         """Send `changes` in chunks with separate timeouts, so that a slow link makes progress."""
         results: list[PutResult] = []
-        for chunk in _split_into_chunks(changes):
+        for chunk in split_by_size(
+            changes, lambda change: len(change.value or b""), PUT_CHUNK_BYTES, PUT_CHUNK_SIZE
+        ):
             chunk_results = await self._origin.put(chunk)
             results += chunk_results
             await self._update_outage(chunk_results)
@@ -654,20 +657,6 @@ def _is_saved(record: Record, local: Record | None, origin_version: OriginVersio
     if origin_version.version == record.version:  # Another application's write can get it too.
         return origin_version.digest in known_digests(record.value)
     return origin_version.version > record.version
-
-
-def _split_into_chunks(changes: Sequence[OriginWrite]) -> Iterator[list[OriginWrite]]:
-    """Group `changes` into chunks of at most `PUT_CHUNK_SIZE` keys and about `PUT_CHUNK_BYTES`."""
-    chunk: list[OriginWrite] = []
-    size = 0
-    for change in changes:
-        chunk.append(change)
-        size += len(change.value or b"")
-        if len(chunk) == PUT_CHUNK_SIZE or size >= PUT_CHUNK_BYTES:
-            yield chunk
-            chunk, size = [], 0
-    if chunk:
-        yield chunk
 
 
 def _digest_of(origin_value: OriginValue | None) -> bytes | None:
