@@ -237,18 +237,21 @@ class Machine:
                     step.send.append((target, message))
                 else:
                     self.receive(step, sender, sender_epoch, content, is_direct=False)
-            case (
-                MemberList()
-                | HandoverComplete()
-                | OutcomesRequest()
-                | RecordRequest()
-                | PageRequest()
-            ):
-                self._on_membership_message(step, source, message)
+            case MemberList(members):
+                self.membership.on_member_list(step, source, members)
+            case HandoverComplete():
+                self.membership.on_handover_complete(step, source, message)
+            case OutcomesRequest(version, after) if self._can_hand_over(step, version):
+                export = partial(self.directory.outcomes.export, lambda _: True)
+                page = self.membership.outcomes.read_page(source, after, self.epoch, export)
+                step.send.append((source, OutcomesResponse(version, *page)))
+            case RecordRequest(version) | PageRequest(version):
+                if self._can_hand_over(step, version):
+                    step.hand_over.append((source, message))
             case OutcomesResponse() | RecordResponse() | PageResponse() if not self._suspensions:
                 self._on_handover_response(step, source, message)
             case _:
-                pass  # A Hello only announces the epoch.
+                pass  # A Hello only announces the epoch. The sender repeats any other message.
 
     def _on_coherence_message(
         self, step: Step, source: str, source_epoch: int, message: ToHome | ToCache
@@ -291,27 +294,6 @@ class Machine:
                 self.directory.on_recalled(step, source, message)
             case _:
                 assert_never(message)
-
-    def _on_membership_message(
-        self,
-        step: Step,
-        source: str,
-        message: MemberList | HandoverComplete | OutcomesRequest | RecordRequest | PageRequest,
-    ) -> None:
-        membership = self.membership
-        match message:
-            case MemberList(members):
-                membership.on_member_list(step, source, members)
-            case HandoverComplete():
-                membership.on_handover_complete(step, source, message)
-            case OutcomesRequest(version, after):
-                if self._can_hand_over(step, version):
-                    export = partial(self.directory.outcomes.export, lambda _: True)
-                    page = membership.outcomes.read_page(source, after, self.epoch, export)
-                    step.send.append((source, OutcomesResponse(version, *page)))
-            case RecordRequest(version) | PageRequest(version):
-                if self._can_hand_over(step, version):
-                    step.hand_over.append((source, message))
 
     def _can_hand_over(self, step: Step, version: int) -> bool:
         """Return whether the keys that moved away in member list `version` can be handed over.

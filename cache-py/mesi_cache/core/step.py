@@ -81,7 +81,7 @@ class Transition(msgspec.Struct, frozen=True):
     caused_by: str
 
 
-class Step:
+class Step(msgspec.Struct, eq=False):
     """The effects of one or more inputs.
 
     The caller must pass the step to `Machine.finish`, and then execute the effects in this order.
@@ -107,46 +107,25 @@ class Step:
     sent in order, and none may be dropped without closing the session's connection.
     """
 
-    __slots__ = (
-        "adopt",
-        "cluster_ms",
-        "confirmed",
-        "copy_in",
-        "copy_out",
-        "hand_over",
-        "load",
-        "log",
-        "now_ms",
-        "prune",
-        "replicated",
-        "responses",
-        "save_view",
-        "send",
-        "take_over",
-        "to_clients",
-        "transitions",
-    )
-
-    def __init__(self, now_ms: float, cluster_ms: float) -> None:
-        self.now_ms = now_ms  # A monotonic clock that includes time spent suspended.
-        self.cluster_ms = cluster_ms  # Used only for expiry times.
-        self.log: list[LogEntry] = []
-        self.send: list[tuple[str, Message]] = []  # (recipient, message)
-        self.responses: list[tuple[int, Response]] = []  # (token of the client call, response)
-        # (session ID, message). None in place of a message closes the connection.
-        self.to_clients: list[tuple[int, ToBorrower | None]] = []
-        self.load: list[str] = []
-        self.hand_over: list[tuple[str, RecordRequest | PageRequest]] = []
-        self.take_over: list[tuple[str, PageResponse]] = []
-        self.adopt: Members | None = None
-        self.transitions: list[Transition] = []
-        self.save_view: ViewState | None = None
-        self.prune = 0  # A view number, or 0 for none.
-        self.copy_out: list[tuple[str, CopyRequest]] = []
-        self.copy_in: list[tuple[str, CopyPage]] = []
-        # `Machine.finish` adds these to `log` and `send`, after it has shipped the other entries.
-        self.replicated: list[LogEntry] = []  # Entries that this member logs for another home.
-        self.confirmed: list[tuple[str, Message]] = []  # Messages that waited for a backup.
+    now_ms: float  # A monotonic clock that includes time spent suspended.
+    cluster_ms: float  # Used only for expiry times.
+    log: list[LogEntry] = []
+    send: list[tuple[str, Message]] = []  # (recipient, message)
+    responses: list[tuple[int, Response]] = []  # (token of the client call, response)
+    # (session ID, message). None in place of a message closes the connection.
+    to_clients: list[tuple[int, ToBorrower | None]] = []
+    load: list[str] = []
+    hand_over: list[tuple[str, RecordRequest | PageRequest]] = []
+    take_over: list[tuple[str, PageResponse]] = []
+    adopt: Members | None = None
+    transitions: list[Transition] = []
+    save_view: ViewState | None = None
+    prune: int = 0  # A view number, or 0 for none.
+    copy_out: list[tuple[str, CopyRequest]] = []
+    copy_in: list[tuple[str, CopyPage]] = []
+    # `Machine.finish` adds these to `log` and `send`, after it has shipped the other entries.
+    replicated: list[LogEntry] = []  # Entries that this member logs for another home.
+    confirmed: list[tuple[str, Message]] = []  # Messages that waited for a backup.
 
     @property
     def has_background_work(self) -> bool:

@@ -450,7 +450,8 @@ class CacheController(Requester):
             if call.done:
                 waiting.pop(0)
             elif line.state is State.I:
-                self._mark_missed(line)
+                for waiting_call in waiting:
+                    waiting_call.missed = True
                 self._fire(step, line, Event.STORE if call.operation else Event.LOAD, None)
             elif line.state not in READABLE:
                 break
@@ -493,10 +494,6 @@ class CacheController(Requester):
             elif not call.done:
                 self._serve_read(step, call, line)
         return remaining
-
-    def _mark_missed(self, line: Line) -> None:
-        for call in line.waiting:
-            call.missed = True
 
     def _drops_line(self, step: Step, write: PendingWrite) -> bool:
         """Return whether committing `write` drops the line, because it deletes or has expired."""

@@ -2,6 +2,8 @@
 
 from dataclasses import dataclass, field
 
+import msgspec
+
 from mesi_cache.core.cache.table import State
 from mesi_cache.core.records import ABSENT, IdempotencyKey, Operation, Outcome, Record, WriteId
 from mesi_cache.core.step import NEVER
@@ -36,25 +38,20 @@ class HomeRequest:
     cutoff_token: float = NEVER  # Calls from this token on arrived after an Inv.
 
 
-class PendingWrite:
+class PendingWrite(msgspec.Struct, eq=False):
     """An owner's write that the home has not acknowledged yet.
 
     The writes in `Line.pending_writes` have consecutive versions, starting at the line's version
     plus one.
     """
 
-    __slots__ = ("call", "dependents", "outcome", "record", "ttl_deadline_ms")
-
-    def __init__(
-        self, call: ClientCall, outcome: Outcome, record: Record, ttl_deadline_ms: float
-    ) -> None:
-        self.call = call
-        self.outcome = outcome
-        self.record = record
-        self.ttl_deadline_ms = ttl_deadline_ms  # Copied to the line when the write commits.
-        # Calls that had no effect because of `record`, such as a failed compare-and-set. Their
-        # responses reveal this write, so they are delayed until it has been logged.
-        self.dependents: list[tuple[ClientCall, Outcome]] = []
+    call: ClientCall
+    outcome: Outcome
+    record: Record
+    ttl_deadline_ms: float  # Copied to the line when the write commits.
+    # Calls that had no effect because of `record`, such as a failed compare-and-set. Their
+    # responses reveal this write, so they are delayed until it has been logged.
+    dependents: list[tuple[ClientCall, Outcome]] = []
 
 
 @dataclass(slots=True, eq=False)

@@ -225,10 +225,9 @@ class Directory:
                 self._resend_grant(step, entry, request, copy)
                 return
         for earlier in (entry.current, entry.queue.get(source)):
-            same_source = earlier is not None and earlier.source == source
             if (
                 earlier is not None
-                and same_source
+                and earlier.source == source
                 and earlier.message.request_id >= message.request_id
             ):
                 return  # This request or a newer one is already queued or in progress.

@@ -2,6 +2,8 @@
 
 from dataclasses import dataclass
 
+import msgspec
+
 from mesi_cache.core.directory.table import State
 from mesi_cache.core.messages import GetM, GetS
 from mesi_cache.core.records import ABSENT, Outcome, Record
@@ -29,7 +31,7 @@ class QueuedRequest:
     result: tuple[Outcome, Record | None] | None = None
 
 
-class DirectoryEntry:
+class DirectoryEntry(msgspec.Struct, eq=False):
     """The directory state of one key. `table.py` describes the states.
 
     These invariants hold:
@@ -40,27 +42,14 @@ class DirectoryEntry:
     * `queue` has at most one request per member.
     """
 
-    __slots__ = (
-        "awaiting_ack",
-        "copies",
-        "current",
-        "invalidated",
-        "key",
-        "queue",
-        "record",
-        "sequence",
-        "state",
-    )
-
-    def __init__(self, key: str) -> None:
-        self.key = key
-        self.state = State.N
-        self.record: Record = ABSENT  # The latest logged record. Not set in N and BUSY_LOAD.
-        self.copies: dict[str, Copy] = {}  # By holder. It includes copies whose lease has expired.
-        self.current: QueuedRequest | None = None  # The request in progress. None while idle.
-        self.queue: dict[str, QueuedRequest] = {}  # In order of arrival.
-        self.sequence = 0  # Of the latest revocation, or 0 if there was none.
-        # Member that has not acknowledged the revocation -> end of its lease.
-        self.awaiting_ack: dict[str, float] = {}
-        # The members that have lost their copy to the revocation in progress. Only for reporting.
-        self.invalidated: tuple[str, ...] = ()
+    key: str
+    state: State = State.N
+    record: Record = ABSENT  # The latest logged record. Not set in N and BUSY_LOAD.
+    copies: dict[str, Copy] = {}  # By holder. It includes copies whose lease has expired.
+    current: QueuedRequest | None = None  # The request in progress. None while idle.
+    queue: dict[str, QueuedRequest] = {}  # In order of arrival.
+    sequence: int = 0  # Of the latest revocation, or 0 if there was none.
+    # Member that has not acknowledged the revocation -> end of its lease.
+    awaiting_ack: dict[str, float] = {}
+    # The members that have lost their copy to the revocation in progress. Only for reporting.
+    invalidated: tuple[str, ...] = ()

@@ -181,7 +181,7 @@ class Membership:
             if step.adopt is None or members.version > step.adopt.version:
                 step.adopt = members
         elif members.version < self.members.version:
-            step.send.append((source, MemberList(self.members)))
+            self.send_member_list(step, source)
 
     def on_outcomes(self, step: Step, source: str, response: OutcomesResponse) -> bool:
         """Request what follows a page of outcomes. Return False if the page was not expected."""
