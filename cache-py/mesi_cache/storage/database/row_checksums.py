@@ -185,7 +185,9 @@ def read_with_checksums(
     rows: list[Row] = []
     for chunk in batched(keys, _MAX_KEYS, strict=False):
         rows += connection.execute(_lookup_query(name, len(chunk)), chunk)
-    return _verified(name, rows) if rows else rows
+    if any(row[-1] is None for row in rows):  # See `CheckedTable.selection`.
+        raise DamageError(_MISMATCH.format(name))
+    return rows
 
 
 def read_page(
@@ -267,10 +269,3 @@ def snapshot(connection: sqlite3.Connection) -> Iterator[None]:
         yield
     finally:
         connection.rollback()
-
-
-def _verified(name: str, rows: list[Row]) -> list[Row]:
-    """Return rows of `CheckedTable.selection`, or raise `DamageError` if one is not intact."""
-    if any(row[-1] is None for row in rows):
-        raise DamageError(_MISMATCH.format(name))
-    return rows

@@ -7,7 +7,7 @@ is the same on every member, so the members can compare their results.
 import asyncio
 from pathlib import Path
 
-from mesi_cache.vendor.nodekit.lifecycle.disk.errors import indicates_full_disk
+from mesi_cache.storage.directory.disk_reserve import unless_disk_is_full
 from mesi_cache.vendor.nodekit.system import files
 from mesi_cache.vendor.nodekit.system.threads import ExitSafeExecutor
 
@@ -23,16 +23,13 @@ class DiskProbe:
 
     async def sync(self) -> None:
         """Write one byte and wait until it is durable."""
-        await asyncio.get_running_loop().run_in_executor(self._thread, self._sync)
+        await asyncio.get_running_loop().run_in_executor(
+            self._thread, unless_disk_is_full, self._sync
+        )
 
     def _sync(self) -> None:
-        try:
-            self._file.seek(0)
-            self._file.write(b"\1")
-            files.sync(self._file.fileno())
-        except OSError as e:
-            if not indicates_full_disk(e):  # `free_space.py` reports a full disk.
-                raise
+        files.overwrite(self._file, 0, b"\1")
+        files.sync(self._file.fileno())
 
     def close(self) -> None:
         """Wait for the probe in progress, and close the file."""

@@ -6,13 +6,24 @@ a full disk.
 """
 
 import os
+from collections.abc import Callable
 from pathlib import Path
 
+from mesi_cache.vendor.nodekit.lifecycle.disk.errors import indicates_full_disk
 from mesi_cache.vendor.nodekit.lifecycle.disk.space import ReserveFile
 from mesi_cache.vendor.nodekit.system.files import try_unlink
 
 WRITE_RESERVE_BYTES = 1 << 20
 STARTUP_RESERVE_BYTES = 1 << 18
+
+
+def unless_disk_is_full[*Ts](operation: Callable[[*Ts], None], *args: *Ts) -> None:
+    """Run a write or a sync that may be skipped. `free_space.py` reports a full disk."""
+    try:
+        operation(*args)
+    except OSError as e:
+        if not indicates_full_disk(e):
+            raise
 
 
 class DiskReserve:

@@ -3,7 +3,7 @@
 A log that has lost its end looks like a log that was never longer, and SQLite silently drops the
 end of a damaged WAL. This file lets recovery notice both. Each number is recorded after the work
 that it describes, so an outdated or missing file never causes a false alarm. The file therefore
-needs no sync for each write.
+needs no sync for each write, and a full copy-on-write file system may reject an update.
 
 An *offset* counts the bytes of all complete frames that the log has ever contained.
 """
@@ -11,12 +11,12 @@ An *offset* counts the bytes of all complete frames that the log has ever contai
 import logging
 import struct
 import zlib
-from io import FileIO
 from pathlib import Path
 from typing import NamedTuple
 
 from mesi_cache.storage.damage import LostFileError
-from mesi_cache.vendor.nodekit.lifecycle.disk.errors import indicates_damage, indicates_full_disk
+from mesi_cache.storage.directory.disk_reserve import unless_disk_is_full
+from mesi_cache.vendor.nodekit.lifecycle.disk.errors import indicates_damage
 from mesi_cache.vendor.nodekit.lifecycle.disk.file_watch import is_lost
 from mesi_cache.vendor.nodekit.peers.cluster_clock import HostClocks
 from mesi_cache.vendor.nodekit.system import files
@@ -98,13 +98,15 @@ class ProgressFile:
     def record_write(self, offset: int) -> None:
         """Record that the log has been written up to `offset`. Call this on the event loop."""
         record = _with_crc(_WRITE_RECORD.pack(offset, self._boot, self.last_write_us))
-        _overwrite(self._loop_file, 0, record)
+        unless_disk_is_full(files.overwrite, self._loop_file, 0, record)
 
     def record_sync(self, offset: int) -> None:
         """Record that the log is durable up to `offset`. Call this on the writer thread."""
         self.synced_offset = offset
         record = _with_crc(_SYNC_RECORD.pack(offset, self._commit_count))
-        _overwrite(self._writer_file, _WRITE_RECORD.size + _CRC_BYTES, record)
+        unless_disk_is_full(
+            files.overwrite, self._writer_file, _WRITE_RECORD.size + _CRC_BYTES, record
+        )
 
     def record_commit(self, commit_count: int) -> None:
         """Record a durable transaction of the database. Call this on the writer thread."""
@@ -113,11 +115,7 @@ class ProgressFile:
 
     def sync(self) -> None:
         """Make the recorded numbers survive a power failure, unless the disk is full."""
-        try:
-            files.sync(self._writer_file.fileno())
-        except OSError as e:
-            if not indicates_full_disk(e):
-                raise
+        unless_disk_is_full(files.sync, self._writer_file.fileno())
 
     def close(self) -> None:
         """Close the file."""
@@ -131,12 +129,3 @@ def _current_boot() -> int:
 
 def _with_crc(numbers: bytes) -> bytes:
     return numbers + zlib.crc32(numbers).to_bytes(_CRC_BYTES, "little")
-
-
-def _overwrite(file: FileIO, position: int, record: bytes) -> None:
-    try:
-        files.overwrite(file, position, record)
-    except OSError as e:
-        # A full copy-on-write file system rejects even this. The previous record is still true.
-        if not indicates_full_disk(e):
-            raise
