@@ -32,8 +32,9 @@ SERVER_MODULE = re.compile(
 SHARED_MODULES = {
     "lock_manager": "",
     "message_queue": "core.ids core.placement.ring",
-    "mesi_cache": "core.log_labels core.near.borrower core.near_messages core.placement "
-    "core.records core.step core.stored_form core.version vendor.nodekit.peers.frames",
+    "mesi_cache": "core.batches core.log_labels core.near.borrower core.near_messages "
+    "core.placement core.records core.step core.stored_form core.version "
+    "vendor.nodekit.peers.frames",
     "secure_store": "core.access.policy core.internal_keys",
 }
 STATUS_MODULES = "vendor.nodekit.lifecycle.facts vendor.nodekit.lifecycle.safe_to_stop"
