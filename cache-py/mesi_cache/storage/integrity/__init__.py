@@ -10,7 +10,7 @@ Each kind of data has its own check:
 * The log has a checksum for each record, and its written and synced lengths in `progress.bin`.
 * A small JSON file has a checksum, and a generation that identifies the newer of its two copies.
 
-cache-py/docs/reference.md lists the damage that these checks detect late or not at all.
+cache-py/docs/guarantees.md lists the damage that these checks detect late or not at all.
 
 Read the modules in this order:
 
