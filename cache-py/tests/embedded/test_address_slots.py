@@ -37,7 +37,7 @@ def new_node(count: int = 2) -> CacheNode:
 
 def members_of(worker: Worker) -> MembersResponse:
     """Return the body of `GET /members` at the worker's node."""
-    return worker.cache._member.require_node().members()
+    return worker.cache._member.require_node().membership.describe()
 
 
 async def increment_all(caller: Worker, expected: int) -> None:

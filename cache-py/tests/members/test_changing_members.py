@@ -252,14 +252,16 @@ def test_change_is_listed_while_a_member_deletes_its_backups(
     async def main(loop: StreamLoop) -> None:
         a, b, _ = await start_cluster(workers, tmp_path)
         driver = b.cache._member.require_node()
-        await until(lambda: driver.members().backups.state == "in_sync", "backups exist")
+        await until(
+            lambda: driver.membership.describe().backups.state == "in_sync", "backups exist"
+        )
         await asyncio.sleep(1)
         monkeypatch.setattr(KeyTransfer, "keep_only", delete_slowly)
         status, _ = await post_admin(b, 2, "/admin/leave", addr="127.0.0.1:3")
         assert status == 202
-        assert driver.members().change.leaving == ["http://127.0.0.1:3"]
+        assert driver.membership.describe().change.leaving == ["http://127.0.0.1:3"]
         await wait_settled(a, b)
-        assert driver.members().change is None
+        assert driver.membership.describe().change is None
 
     workers.run(main, seed=1)
 
