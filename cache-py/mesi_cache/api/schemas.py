@@ -272,7 +272,7 @@ def compact(value: msgspec.Raw, field: str = "value") -> bytes:
     """Return a client's value in the form in which it is stored.
 
     Raises:
-        ApiError: Readers could not decode the value, because it is not UTF-8 or contains an integer
+        ApiError: Readers could not decode the value, for example because it contains an integer
             with more than `MAX_DIGITS` digits.
     """
     text = bytes(value)
@@ -281,13 +281,6 @@ def compact(value: msgspec.Raw, field: str = "value") -> bytes:
     try:
         compacted = records.compact(value)
     except (msgspec.MsgspecError, UnicodeError) as e:  # The type depends on the msgspec version.
-        try:
-            text.decode()
-        except UnicodeError:
-            detail = (
-                "The text is not valid UTF-8. It may be in a legacy code page: encode it as UTF-8"
-            )
-            raise ApiError(400, "Invalid field", field=field, detail=detail) from None
         raise ApiError(400, "Invalid JSON", field=field, detail=str(e)) from None
     if has_long_digit_run(compacted) and _LONG_INTEGER.search(json_body.strip_strings(compacted)):
         detail = f"An integer has more than {MAX_DIGITS} digits"

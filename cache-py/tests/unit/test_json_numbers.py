@@ -34,7 +34,7 @@ def test_numbers_keep_their_spelling(sent: bytes, stored: bytes) -> None:
     [
         (b"[-%s]" % (b"9" * 309), "Invalid JSON"),
         (b"9" * 5_000, "Invalid JSON"),
-        (b'"\xff"', "Invalid field"),
+        (b'"\xff"', "Invalid JSON"),
         (b"[" * 64 + b"1" + b"]" * 64, "JSON nested too deeply"),
         (b"[" * 65 + b"]" * 65, "JSON nested too deeply"),
     ],
