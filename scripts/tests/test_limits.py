@@ -231,9 +231,9 @@ def cache_limits() -> Limits:
         "Near caches": {
             "A client's": [
                 cache("core.near.borrower.MAX_BYTES"),
-                cache("serializers.MAX_VERIFIED_BYTES"),
+                cache("client.serializers.MAX_VERIFIED_BYTES"),
             ],
-            "encoded": [cache("core.near.messages.MAX_COPY_BYTES")],
+            "encoded": [cache("core.near_messages.MAX_COPY_BYTES")],
             "from one node": [
                 cache("core.near.lender.MAX_LOANS"),
                 cache("core.near.lender.MAX_COPIES"),
