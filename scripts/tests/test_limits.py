@@ -303,19 +303,19 @@ def store_limits() -> Limits:
             "comparison": [store("core.access.privilege_check.MAX_STEPS")],
         },
         "JWT login": {
-            "size": [store("api.jwt_login.verifier.MAX_JWT_CHARACTERS")],
-            "PEM": [store("api.jwt_login.keys.MAX_TRIED_KEYS")],
+            "size": [store("api.credentials.jwt_verifier.MAX_JWT_CHARACTERS")],
+            "PEM": [store("node.logins.issuer_keys.MAX_TRIED_KEYS")],
             "RSA": [
-                store("api.jwt_login.keys.MIN_RSA_BITS"),
-                store("api.jwt_login.keys.MAX_RSA_BITS"),
+                store("node.logins.issuer_keys.MIN_RSA_BITS"),
+                store("node.logins.issuer_keys.MAX_RSA_BITS"),
             ],
-            "bound_claims": [store("api.jwt_login.entries.MAX_BOUND_VALUES")],
+            "bound_claims": [store("node.logins.jwt_entries.MAX_BOUND_VALUES")],
             "claim_mappings": [store("vault.jwt_roles.MAX_CLAIM_MAPPINGS")],
-            "mapped": [store("api.jwt_login.login.MAX_LABEL_CHARACTERS")],
+            "mapped": [store("api.credentials.jwt_login.MAX_LABEL_CHARACTERS")],
             "fetch": [
-                store("api.jwt_login.issuer.FETCH_TIMEOUT_S") * SECOND_MS,
-                store("api.jwt_login.issuer.MAX_DOCUMENT_BYTES"),
-                store("api.jwt_login.issuer.MAX_KEYS"),
+                store("node.logins.issuer.FETCH_TIMEOUT_S") * SECOND_MS,
+                store("node.logins.issuer.MAX_DOCUMENT_BYTES"),
+                store("node.logins.issuer.MAX_KEYS"),
             ],
         },
         "Watches and load on a store node": {
