@@ -1,8 +1,7 @@
 """The in-memory Raft log, which also tracks what is durable and what must be written next.
 
-Terms never decrease along the log, so it records the index at which each term starts. Looking up
-the term of an index or computing a conflict hint (§5.3 of the Raft paper) is then a binary search
-over terms instead of a scan over entries.
+Terms never decrease along the log, so a binary search finds a conflict hint (§5.3 of the Raft
+paper).
 
     ... compacted ... | ... synced ... | ... not yet synced ... |
                  base_index      durable_index             last_index
@@ -10,6 +9,7 @@ over terms instead of a scan over entries.
 
 from bisect import bisect_right
 from collections import deque
+from operator import attrgetter
 
 from lock_manager.core.raft.effects import Persist
 from lock_manager.core.raft.messages import HardState, LogEntry, Snapshot
@@ -28,8 +28,6 @@ class RaftLog:
     __slots__ = (
         "_compact_to",
         "_snapshot_unsaved",
-        "_term_starts",
-        "_terms",
         "_truncate_from",
         "_unsaved_from",
         "_writes",
@@ -49,31 +47,27 @@ class RaftLog:
         # snapshot's index are kept for followers that lag slightly.
         self.base_index = snapshot.index
         self.base_term = snapshot.term
-        self.entries: list[LogEntry] = []  # Contiguous, starting at `base_index + 1`.
-        self.last_index = snapshot.index  # Equals `base_index` if there are no entries.
-        # Parallel lists of the terms in the log and the first index of each term.
-        self._terms: list[int] = []
-        self._term_starts: list[int] = []
+        # Contiguous, starting at `base_index + 1`.
+        self.entries = [entry for entry in entries if entry.index > self.base_index]
+        self.last_index = self.base_index + len(self.entries)
         self.seq = 0  # The sequence number of the last write returned by take_write().
         self.durable_seq = 0  # The sequence number of the last synced write.
         # Writes in flight, as (seq, the last index that the write makes durable).
         self._writes: deque[tuple[int, int]] = deque()
         # The changes that the next write must contain. None means no truncation or compaction.
-        self._unsaved_from = self.base_index + 1
+        self._unsaved_from = self.last_index + 1
         self._truncate_from: int | None = None
         self._compact_to: int | None = None
         self._snapshot_unsaved = False
-        self.append([entry for entry in entries if entry.index > self.base_index])
         # The last entry that survives a crash. A truncation or a conflicting snapshot lowers it.
         self.durable_index = self.last_index
-        self._unsaved_from = self.last_index + 1
 
     # Reading
 
     @property
     def last_term(self) -> int:
         """The term of the entry at `last_index`."""
-        return self._terms[-1] if self._terms else self.base_term
+        return self.entries[-1].term if self.entries else self.base_term
 
     def term_at(self, index: int) -> int | None:
         """Return the term of an entry, or `None` if it is compacted or not in the log."""
@@ -81,20 +75,15 @@ class RaftLog:
             return self.base_term
         if index < self.base_index or index > self.last_index:
             return None
-        return self._terms[bisect_right(self._term_starts, index) - 1]
+        return self.entries[index - self.base_index - 1].term
 
     def last_index_not_above(self, index: int, term: int) -> int:
         """Return the largest index up to `index` whose term is at most `term`.
 
         The result is never below `base_index`.
         """
-        index = min(index, self.last_index)
-        while index > self.base_index:
-            term_position = bisect_right(self._term_starts, index) - 1
-            if self._terms[term_position] <= term:
-                return index
-            index = self._term_starts[term_position] - 1
-        return self.base_index
+        count = bisect_right(self.entries, term, key=attrgetter("term"))
+        return max(self.base_index, min(index, self.base_index + count))
 
     def slice(self, first: int, last: int) -> list[LogEntry]:
         """Return the entries from `first` to `last` inclusive. Both must be in the log."""
@@ -119,12 +108,6 @@ class RaftLog:
 
     def append(self, entries: list[LogEntry]) -> None:
         """Append entries that directly follow `last_index`."""
-        last_term = self.last_term
-        for entry in entries:
-            if entry.term != last_term or not self._terms:
-                last_term = entry.term
-                self._terms.append(entry.term)
-                self._term_starts.append(entry.index)
         self.entries.extend(entries)
         self.last_index += len(entries)
 
@@ -137,9 +120,6 @@ class RaftLog:
         """
         del self.entries[index - self.base_index - 1 :]
         self.last_index = self.base_index + len(self.entries)
-        while self._term_starts and self._term_starts[-1] >= index:
-            self._term_starts.pop()
-            self._terms.pop()
         self._clamp_durable(index - 1)
         if index < self._unsaved_from:
             self._unsaved_from = index
@@ -165,8 +145,6 @@ class RaftLog:
             self._discard_prefix(snapshot.index)
             return
         self.entries.clear()
-        self._terms.clear()
-        self._term_starts.clear()
         self.base_index, self.base_term = snapshot.index, snapshot.term
         self.last_index = snapshot.index
         self._clamp_durable(0)
@@ -181,19 +159,6 @@ class RaftLog:
             raise IndexError(f"cannot compact the log to index {index}: there is no such entry")
         del self.entries[: index - self.base_index]
         self.base_index, self.base_term = index, term
-        started_term_count = bisect_right(self._term_starts, index)
-        del (
-            self._term_starts[: max(0, started_term_count - 1)],
-            self._terms[: max(0, started_term_count - 1)],
-        )
-        if started_term_count and self._term_starts and self._term_starts[0] <= index:
-            next_term_start = (
-                self._term_starts[1] if len(self._term_starts) > 1 else self.last_index + 1
-            )
-            if next_term_start == index + 1:  # No entry of this term remains.
-                del self._term_starts[0], self._terms[0]
-            else:
-                self._term_starts[0] = index + 1
         self._unsaved_from = max(self._unsaved_from, index + 1)
         self._compact_to = index
 
