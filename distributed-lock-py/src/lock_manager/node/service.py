@@ -9,7 +9,6 @@ from lock_manager.core.locks.commands import (
     DATA_LOSS_COMMANDS,
     Acquire,
     Command,
-    EnableSessions,
     ForceRelease,
     Restore,
 )
@@ -94,8 +93,6 @@ class NodeService:
             raise ApiError(507, "Disk full", headers={"Retry-After": "5"}, definite=True)
         if self.awaits_restore and not isinstance(command, DATA_LOSS_COMMANDS):
             raise awaiting_restore_error(self._config.admin_command("raise-tokens"))
-        if self._state.machine.needs_sessions_enabled(command):
-            self.proposals.submit(EnableSessions(), None)  # Repeating it has no effect.
         if isinstance(command, ForceRelease):
             log.warning(
                 "an operator is force-releasing lock %r (client %r): %s",

@@ -19,7 +19,7 @@ Log entries, which `core.locks.machine.LockMachine` must replay with their origi
   `_grant_to_waiters` does not expire overdue holds first.
 * `RaiseTokens` and `Restore` in batches with rules version 2 (0.3.0): they do not make the
   keepalives of unknown clients fail. See `DATA_LOSS_RULES`.
-* Requests before `EnableSessions` (0.1.0 to 0.4.0, and any log until a request needs that command):
+* Requests before `EnableSessions` (0.1.0 to 0.4.0, and later logs until that command):
   `_admit` treats a numbered request ID like any other, and `_may_exceed_limit` exempts no release.
 * Requests before `EnableGrantCounts` (0.1.0 to 0.5.0): holds do not count them, and `_withdraw`
   releases every hold that its request was granted.

@@ -192,7 +192,7 @@ class EnableSessions(msgspec.Struct, frozen=True, array_like=True, tag=15):
 
     Numbered request IDs then use sessions, and a full cache no longer prevents releasing a lock.
 
-    The leader proposes this command when the first request needs it.
+    Only the logs of earlier releases contain this command. A leader proposes `EnableGrantCounts`.
     """
 
 

@@ -135,14 +135,6 @@ class LockMachine:
                 earliest_ms = due_ms
         return earliest_ms
 
-    def needs_sessions_enabled(self, command: Command) -> bool:
-        """Return whether an `EnableSessions` before this command would change how it is handled."""
-        return (
-            self.required_rules < SESSION_RULES
-            and isinstance(command, _CachedCommand)
-            and (parse_key(command.request_id) is not None or self.reply_cache.is_full)
-        )
-
     def would_queue_behind_waiters(self, command: Command) -> bool:
         """Return whether a command is an acquire that would now join an existing queue."""
         if self.tickets and isinstance(command, Acquire) and command.wait_ms:
