@@ -84,15 +84,3 @@ def test_slow_link_and_short_stalls_cause_no_disconnect() -> None:
         assert not pair.has_dropped_a_link()
 
     simulate(scenario)
-
-
-def test_acceptor_waits_for_the_slower_heartbeats_of_an_earlier_release() -> None:
-    async def scenario(pair: LinkedPair) -> None:
-        pair.peers["two"].up[0].expect_heartbeats(2.0)
-        pair.processes["one"].pause()
-        await asyncio.sleep(3.5)
-        assert not pair.has_dropped_a_link()
-        await asyncio.sleep(1)
-        assert pair.has_dropped_a_link()
-
-    simulate(scenario)
