@@ -4,8 +4,6 @@ import json
 from collections.abc import Callable
 from functools import partialmethod
 
-import pytest
-
 from nodekit.http.application import Api
 from nodekit.http.request import Request
 from nodekit.http.routes import Route
@@ -45,11 +43,12 @@ async def test_proxy_queries_and_forwards_with_client_token(monkeypatch) -> None
     unreachable_url = f"http://127.0.0.1:{free_port()}"
     async with serving(peer_api(received)) as (_, peer_port):
         peer_urls = {"b": f"http://127.0.0.1:{peer_port}", "c": unreachable_url}
-        proxy = PeerProxy(lambda: peer_urls)
+        proxy, forwarder = PeerProxy(lambda: peer_urls), Forwarder()
 
         async def forward(request: Request) -> None:
             peer, path = request.path_params["peer"], request.path_params["path"]
-            await proxy.forward(request, f"{peer_urls[peer]}/{path}")
+            request.target = f"/{path}"
+            await forwarder.forward(request, peer_urls[peer])
 
         routes = [
             proxy.route("a", "http://a", lambda: {"id": "a"}),
@@ -81,16 +80,15 @@ async def test_proxy_queries_and_forwards_with_client_token(monkeypatch) -> None
             status, error = await send("POST /c/do")
             assert (status, error["definite"]) == (503, True)  # The request was never sent.
         await proxy.close()
+        await forwarder.close()
 
 
-@pytest.mark.parametrize("create_proxy", [Forwarder, lambda: PeerProxy(dict)])
-async def test_request_during_shutdown_gets_503(create_proxy) -> None:
-    proxy = create_proxy()
+async def test_request_during_shutdown_gets_503() -> None:
+    proxy = Forwarder()
     async with serving(peer_api([])) as (_, peer_port):
 
         async def forward(request: Request) -> None:
-            path = "" if isinstance(proxy, Forwarder) else request.target
-            await proxy.forward(request, f"http://127.0.0.1:{peer_port}{path}")
+            await proxy.forward(request, f"http://127.0.0.1:{peer_port}")
 
         routes = [Route("GET", "/status", forward, "")]
         async with serving(Api("node", routes, Counters())) as (_, port):

@@ -370,14 +370,14 @@ class _Server:
         max_waiting = max_connections - max_connections // RESERVED_CONNECTIONS_DIVISOR
         nat = config.nat(config.public_http_addr)
         service_routes = (
-            *routes(node.service, max_waiting, proxy, forwarder, nat),
+            *routes(node.service, max_waiting, forwarder, nat),
             proxy.route(
                 config.node_id, f"{config.scheme}://{config.public_http_addr}", node.monitor.status
             ),
         )
         if node.raft_observer is not None:
             service_routes += (
-                raft_route(node.raft_observer, config.node_id, node.monitor.peer_urls, proxy),
+                raft_route(node.raft_observer, config.node_id, node.monitor.peer_urls, forwarder),
             )
         client_routes = health.with_common_routes(
             node.monitor,

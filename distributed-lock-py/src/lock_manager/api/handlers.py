@@ -67,7 +67,7 @@ from lock_manager.vendor.nodekit.http.chunking import join_chunks
 from lock_manager.vendor.nodekit.http.errors import ApiError
 from lock_manager.vendor.nodekit.http.json_body import convert_query
 from lock_manager.vendor.nodekit.http.request import Request
-from lock_manager.vendor.nodekit.peers.proxy import PeerProxy
+from lock_manager.vendor.nodekit.peers.forwarding import Forwarder
 
 # The frequent requests reuse their decoders. The others use `_parse_body`.
 _acquire_decoder = msgspec.json.Decoder(AcquireBody)
@@ -146,11 +146,11 @@ class Handlers:
         service: NodeService,
         router: LeaderRouter,
         waiter_limit: WaiterLimit,
-        peer_proxy: PeerProxy | None,
+        forwarder: Forwarder | None,
     ) -> None:
         self._router = router
         self._service = service
-        self._peer_proxy = peer_proxy
+        self._forwarder = forwarder
         self._waiter_limit = waiter_limit
 
     # Writes
@@ -203,12 +203,11 @@ class Handlers:
         except NotLeaderError as error:
             if (
                 error.leader
-                and self._peer_proxy
+                and self._forwarder
                 and convert_query(request.query(), ForwardQuery).forward
             ):
-                return self._peer_proxy.forward(
-                    request, error.leader + request.target.partition("?")[0]
-                )
+                request.target = request.target.partition("?")[0]  # It is forwarded only once.
+                return self._forwarder.forward(request, error.leader)
             self._router.respond_with_error(request, error)
         return None
 

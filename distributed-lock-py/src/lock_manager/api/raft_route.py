@@ -9,7 +9,7 @@ from lock_manager.vendor.nodekit.http.errors import ApiError
 from lock_manager.vendor.nodekit.http.json_body import convert_query
 from lock_manager.vendor.nodekit.http.request import Request
 from lock_manager.vendor.nodekit.http.routes import Route
-from lock_manager.vendor.nodekit.peers.proxy import PeerProxy
+from lock_manager.vendor.nodekit.peers.forwarding import Forwarder
 
 
 class RaftQuery(msgspec.Struct, forbid_unknown_fields=True):
@@ -27,7 +27,7 @@ def raft_route(
     observer: RaftObserver,
     node_id: str,
     peer_urls: Callable[[], dict[str, str]],
-    peer_proxy: PeerProxy,
+    forwarder: Forwarder,
 ) -> Route:
     """Return the `GET /raft` route of the node `node_id`."""
 
@@ -36,7 +36,8 @@ def raft_route(
         if name in ("", node_id):
             request.respond(msgspec.json.encode(observer.view()))
         elif (url := peer_urls().get(name)) is not None:
-            await peer_proxy.forward(request, f"{url}/raft")
+            request.target = "/raft"
+            await forwarder.forward(request, url)
         else:
             raise ApiError(404, "Not a member", id=name)
 

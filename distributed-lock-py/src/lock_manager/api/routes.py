@@ -47,7 +47,6 @@ from lock_manager.node.service import NodeService
 from lock_manager.vendor.nodekit.config.nat import NO_NAT, Nat
 from lock_manager.vendor.nodekit.http.routes import Route
 from lock_manager.vendor.nodekit.peers.forwarding import Forwarder
-from lock_manager.vendor.nodekit.peers.proxy import PeerProxy
 
 _EMPTY_BACKUP = {
     "format": 1,
@@ -131,7 +130,6 @@ def _with_common_responses(extra: dict[int, str]) -> dict[int, str]:
 def routes(
     service: NodeService,
     max_waiting: int,
-    peer_proxy: PeerProxy | None = None,
     forwarder: Forwarder | None = None,
     nat: Nat = NO_NAT,
 ) -> tuple[Route, ...]:
@@ -141,7 +139,7 @@ def routes(
     """
     waiter_limit = WaiterLimit(max_waiting)
     router = LeaderRouter(forwarder, waiter_limit, nat)
-    handlers = Handlers(service, router, waiter_limit, peer_proxy)
+    handlers = Handlers(service, router, waiter_limit, forwarder)
     return (
         Route(
             "POST",
