@@ -4,10 +4,10 @@ Request handling only increments plain integers. The Prometheus text is generate
 from the same values as the JSON metrics.
 """
 
-from array import array
 from bisect import bisect_left
+from collections import deque
 from collections.abc import Collection, Iterable, Iterator, Mapping
-from itertools import accumulate
+from itertools import accumulate, islice
 
 from prometheus_client import generate_latest
 from prometheus_client.core import (
@@ -31,11 +31,10 @@ _COMMON_DESCRIPTIONS = {
 class Latency:
     """A histogram of all observations, and percentiles of the last 4096, in milliseconds."""
 
-    __slots__ = ("_position", "_samples_ms", "bucket_counts", "count", "sum_ms")
+    __slots__ = ("_samples_ms", "bucket_counts", "count", "sum_ms")
 
     def __init__(self) -> None:
-        self._samples_ms = array("d")
-        self._position = 0
+        self._samples_ms: deque[float] = deque(maxlen=_WINDOW_SIZE)
         self.count = 0
         self.sum_ms = 0.0
         self.bucket_counts = [0] * len(_BUCKET_LABELS)  # Not cumulative.
@@ -45,11 +44,7 @@ class Latency:
         self.count += 1
         self.sum_ms += ms
         self.bucket_counts[bisect_left(_BUCKET_BOUNDS_MS, ms)] += 1
-        if len(self._samples_ms) < _WINDOW_SIZE:
-            self._samples_ms.append(ms)
-        else:
-            self._samples_ms[self._position] = ms
-            self._position = (self._position + 1) % _WINDOW_SIZE
+        self._samples_ms.append(ms)
 
     def percentiles(self) -> dict[str, float]:
         """Return `{"p50": ms, "p95": ms, "p99": ms}`. All are zero before the first observation."""
@@ -57,16 +52,7 @@ class Latency:
 
     def recent_percentiles(self, count: int) -> dict[str, float]:
         """Return the percentiles of the last `count` observations. There must be at least one."""
-        samples, position = self._samples_ms, self._position
-        # The samples form a ring buffer. The newest one is just before `position`, which stays 0
-        # until the buffer is full.
-        if count < len(samples):
-            samples = (
-                samples[position - count : position]
-                if position >= count
-                else samples[position - count :] + samples[:position]
-            )
-        return _compute_percentiles(sorted(samples))
+        return _compute_percentiles(sorted(islice(reversed(self._samples_ms), count)))
 
 
 def _compute_percentiles(sorted_ms: list[float]) -> dict[str, float]:

@@ -127,8 +127,5 @@ def _iter_lock_edges(lock: Lock) -> Iterator[Edge]:
 
 def _encode_rows(rows: Iterable[msgspec.Struct]) -> Iterator[bytes]:
     """Encode the elements of a JSON array, without the brackets."""
-    rows = iter(rows)
-    separator = b""
-    while chunk := list(islice(rows, ROWS_PER_CHUNK)):
-        yield separator + msgspec.json.encode(chunk)[1:-1]
-        separator = b","
+    for index, chunk in enumerate(batched(rows, ROWS_PER_CHUNK, strict=False)):
+        yield (b"," if index else b"") + msgspec.json.encode(chunk)[1:-1]

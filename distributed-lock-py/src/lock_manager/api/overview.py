@@ -6,7 +6,7 @@ The response is encoded incrementally, like those in `listing`.
 from collections import Counter
 from collections.abc import Iterator
 from heapq import nsmallest
-from itertools import islice
+from itertools import batched, islice
 
 import msgspec
 
@@ -85,13 +85,15 @@ def encode_overview(machine: LockMachine, now_ms: int, limit: int, search: str) 
     """
     table, search = machine.table, search.casefold()
     waiter_counts: Counter[str] = Counter()
-    for waiters in _split_into_slices(list(table.waiters.values())):
+    for waiters in batched(list(table.waiters.values()), NAMES_PER_STEP, strict=False):
         waiter_counts.update(
             request.lock_name for waiter in waiters for request in waiter.lock_requests
         )
         yield b""
     locks_of_matching_clients: set[str] = set()
-    for clients in _split_into_slices(list(table.clients.values()) if search else []):
+    for clients in batched(
+        list(table.clients.values()) if search else [], NAMES_PER_STEP, strict=False
+    ):
         for client in clients:
             if search in client.client_id.casefold():
                 locks_of_matching_clients.update(hold.lock_name for hold in client.iter_holds())
@@ -99,13 +101,12 @@ def encode_overview(machine: LockMachine, now_ms: int, limit: int, search: str) 
         yield b""
     top_names: list[str] = []
     match_count = 0
-    for names in _split_into_slices(list(table.locks)):
-        if search:
-            names = [
-                name
-                for name in names
-                if search in name.casefold() or name in locks_of_matching_clients
-            ]
+    for batch in batched(list(table.locks), NAMES_PER_STEP, strict=False):
+        names = [
+            name
+            for name in batch
+            if not search or search in name.casefold() or name in locks_of_matching_clients
+        ]
         match_count += len(names)
         top_names = nsmallest(
             limit, top_names + names, key=lambda name: (-waiter_counts[name], name)
@@ -119,11 +120,6 @@ def encode_overview(machine: LockMachine, now_ms: int, limit: int, search: str) 
             yield separator + msgspec.json.encode(_summarize(lock, now_ms))
             separator = b","
     yield b'],"matching":%d}' % match_count
-
-
-def _split_into_slices[T](items: list[T]) -> Iterator[list[T]]:
-    """Split a list into slices that are small enough to scan in one step."""
-    return (items[start : start + NAMES_PER_STEP] for start in range(0, len(items), NAMES_PER_STEP))
 
 
 def _summarize(lock: Lock, now_ms: int) -> LockSummary:

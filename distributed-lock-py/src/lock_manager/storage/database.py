@@ -4,6 +4,7 @@ import secrets
 import sqlite3
 from collections.abc import Iterable, Iterator, Sequence
 from contextlib import ExitStack, contextmanager
+from copy import copy
 from pathlib import Path
 
 import msgspec
@@ -122,7 +123,7 @@ class Database:
             DiskFullError: The transaction was rolled back and can be retried.
             CorruptStoreError: The transaction was rolled back because the database is damaged.
         """
-        saved_state = self.state.copy()
+        saved_state = copy(self.state)
         try:
             return self._run_transaction(batch)
         except sqlite3.Error as error:

@@ -80,10 +80,6 @@ class StoreState(msgspec.Struct, eq=False):
     last_index: int  # Equals first_index - 1 if there are no entries.
     commits: int
 
-    def copy(self) -> StoreState:
-        """Return a copy, which can be restored after a rollback."""
-        return StoreState(self.hard_state, self.first_index, self.last_index, self.commits)
-
     def save(self, connection: sqlite3.Connection) -> None:
         """Count the caller's transaction as a commit, and write the `state` row in it."""
         self.commits += 1
