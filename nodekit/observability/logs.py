@@ -92,9 +92,6 @@ def _is_worth_logging(record: logging.LogRecord) -> bool:
 
 def configure(node_id: str, log_format: str, log_level: str, *, service: str = "") -> None:
     """Send the records of all loggers to stderr in `log_format` (`text` or `json`)."""
-    if sys.platform == "win32" and hasattr(sys.stderr, "reconfigure"):
-        # Redirected output would otherwise use the system code page.
-        sys.stderr.reconfigure(encoding="utf-8")
     formatter = (
         _JsonFormatter(service, node_id) if log_format == "json" else _TextFormatter(node_id)
     )

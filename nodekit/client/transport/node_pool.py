@@ -284,8 +284,7 @@ def _descriptors() -> float:
     """Return the process's limit on open descriptors."""
     if sys.platform == "win32":
         return math.inf
-    descriptors = resource.getrlimit(resource.RLIMIT_NOFILE)[0]
-    return math.inf if descriptors == resource.RLIM_INFINITY else descriptors
+    return resource.getrlimit(resource.RLIMIT_NOFILE)[0]
 
 
 def _closed_error() -> OSError:
