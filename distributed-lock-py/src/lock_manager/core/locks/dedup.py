@@ -53,15 +53,12 @@ type EncodedRow = tuple[int, str, msgspec.Raw]  # The same, with an encoded entr
 _decode = msgspec.msgpack.Decoder(CachedReply).decode
 
 
-class ReplyBlock:
+class ReplyBlock(msgspec.Struct, eq=False):
     """Up to `BLOCK_SIZE` consecutive replies. Rows are only ever appended."""
 
-    __slots__ = ("entries", "expiry_times_ms", "keys")
-
-    def __init__(self) -> None:
-        self.expiry_times_ms = array("q")
-        self.keys: list[str] = []
-        self.entries: list[bytes] = []
+    expiry_times_ms: array[int] = msgspec.field(default_factory=lambda: array("q"))
+    keys: list[str] = []
+    entries: list[bytes] = []
 
     def rows(self, start: int, stop: int) -> list[EncodedRow]:
         """Return a range of the replies as snapshot rows."""

@@ -40,10 +40,6 @@ class ConfigurationHistory:
         for entry in entries:
             if entry.kind is EntryKind.CONFIGURATION:
                 self._history.append((entry.index, decode_configuration(entry.payload)))
-        self.index = 0
-        self.configuration = initial_configuration
-        self.voters: frozenset[int] = frozenset()
-        self.forced = False
         self._activate_latest()
 
     def _activate_latest(self) -> None:

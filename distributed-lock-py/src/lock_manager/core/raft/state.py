@@ -8,6 +8,8 @@ from collections import deque
 from collections.abc import Callable
 from typing import NamedTuple
 
+import msgspec
+
 from lock_manager.core.raft.effects import Notification, ReadReady, Role
 from lock_manager.core.raft.log import RaftLog
 from lock_manager.core.raft.membership import ConfigurationHistory
@@ -33,97 +35,62 @@ class DiskState(NamedTuple):
     is_full: bool = False
 
 
-class ReadRound:
+class ReadRound(msgspec.Struct, frozen=True):
     """The reads that one quorum round confirms, and the commit index that they must observe."""
 
-    __slots__ = ("index", "number", "read_ids")
-
-    def __init__(self, number: int, index: int, read_ids: list[int]) -> None:
-        # The round is confirmed once a majority has echoed this number or a higher one.
-        self.number = number
-        self.index = index  # The commit index when the round started.
-        self.read_ids = read_ids  # All these reads arrived before the round started.
+    number: int  # The round is confirmed once a majority has echoed this number or a higher one.
+    index: int  # The commit index when the round started.
+    read_ids: list[int]  # All these reads arrived before the round started.
 
 
-class LeaderState:
+class LeaderState(msgspec.Struct, eq=False):
     """The volatile state of a leader (figure 2), which is created after each election win."""
 
-    __slots__ = (
-        "ack_count",
-        "commit_wait_start_ms",
-        "heartbeat_deadline",
-        "leaving",
-        "noop_index",
-        "pacing_deadline",
-        "peers",
-        "read_round",
-        "reads_waiting",
-        "resigning",
-        "rounds",
-        "transfer_deadline",
-        "transfer_target",
-        "uncommitted_bytes",
-    )
-
-    def __init__(self, noop_index: int, heartbeat_deadline: int) -> None:
-        # The first entry of this term. Reads and membership changes wait until it is committed.
-        self.noop_index = noop_index
-        # By node ID: all other members, including learners, and the peers in `leaving`.
-        self.peers: dict[int, Progress] = {}
-        self.heartbeat_deadline = heartbeat_deadline  # When the next heartbeat is due.
-        # When the entries that pacing has delayed must be sent, or None if none are delayed.
-        self.pacing_deadline: int | None = None
-        # When the commit index last advanced, or fell behind the end of the log.
-        self.commit_wait_start_ms = 0
-        self.ack_count = 0  # The number of replies that have advanced a peer's match index.
-        self.read_round = 0  # The number of the latest round. It restarts with each leadership.
-        self.reads_waiting: list[int] = []  # The IDs of the reads that have no round yet.
-        # The unconfirmed rounds, oldest first. There are at most `max_read_rounds`.
-        self.rounds: deque[ReadRound] = deque()
-        # The voter that is to become the leader, or None. While it is set, proposals are rejected.
-        self.transfer_target: int | None = None
-        self.transfer_deadline = 0  # When the transfer is aborted. Unused without a target.
-        # The payload size of this term's uncommitted commands. Above a limit, proposals fail.
-        self.uncommitted_bytes = 0
-        # Removed peers that do not know yet that their removal is committed, each with the time at
-        # which the leader stops trying to notify that peer.
-        self.leaving: dict[int, int] = {}
-        self.resigning = False  # Whether this node's own removal is committed.
+    # The first entry of this term. Reads and membership changes wait until it is committed.
+    noop_index: int
+    heartbeat_deadline: int  # When the next heartbeat is due.
+    # By node ID: all other members, including learners, and the peers in `leaving`.
+    peers: dict[int, Progress] = {}
+    # When the entries that pacing has delayed must be sent, or None if none are delayed.
+    pacing_deadline: int | None = None
+    # When the commit index last advanced, or fell behind the end of the log.
+    commit_wait_start_ms: int = 0
+    ack_count: int = 0  # The number of replies that have advanced a peer's match index.
+    read_round: int = 0  # The number of the latest round. It restarts with each leadership.
+    reads_waiting: list[int] = []  # The IDs of the reads that have no round yet.
+    # The unconfirmed rounds, oldest first. There are at most `max_read_rounds`.
+    rounds: deque[ReadRound] = msgspec.field(default_factory=deque)
+    # The voter that is to become the leader, or None. While it is set, proposals are rejected.
+    transfer_target: int | None = None
+    transfer_deadline: int = 0  # When the transfer is aborted. Unused without a target.
+    # The payload size of this term's uncommitted commands. Above a limit, proposals fail.
+    uncommitted_bytes: int = 0
+    # Removed peers that do not know yet that their removal is committed, each with the time at
+    # which the leader stops trying to notify that peer.
+    leaving: dict[int, int] = {}
+    resigning: bool = False  # Whether this node's own removal is committed.
 
 
-class IncomingSnapshot:
+class IncomingSnapshot(msgspec.Struct, eq=False):
     """A partially received snapshot."""
 
-    __slots__ = ("chunks", "first_chunk", "received_bytes")
-
-    def __init__(self, first_chunk: InstallSnapshot) -> None:
-        self.first_chunk = first_chunk  # Identifies the snapshot that later chunks must belong to.
-        self.chunks: list[bytes] = []  # In order and without gaps.
-        self.received_bytes = 0  # The total size of `chunks`, which is the next expected offset.
+    first_chunk: InstallSnapshot  # Identifies the snapshot that later chunks must belong to.
+    chunks: list[bytes] = []  # In order and without gaps.
+    received_bytes: int = 0  # The total size of `chunks`, which is the next expected offset.
 
 
-class FollowerState:
+class FollowerState(msgspec.Struct, eq=False):
     """The state of a node that is not the leader, which is reset whenever the leader changes."""
 
-    __slots__ = (
-        "ack_due",
-        "has_yielded",
-        "incoming",
-        "last_contact_ms",
-        "latest_read_round",
-        "matched_index",
-    )
-
-    def __init__(self, matched_index: int) -> None:
-        # When the last message from the leader arrived. None if there has been none in this term,
-        # or if the connection has broken since.
-        self.last_contact_ms: int | None = None
-        # The log matches the leader's up to this index. Committed entries always match (§5.4).
-        self.matched_index = matched_index
-        self.ack_due = False  # Whether an acknowledgment is waiting for the disk.
-        self.latest_read_round = 0  # The leader's latest ReadIndex round, echoed in replies.
-        self.incoming: IncomingSnapshot | None = None  # None unless a snapshot is arriving.
-        self.has_yielded = False  # Whether this node has postponed its election for another node.
+    # The log matches the leader's up to this index. Committed entries always match (§5.4).
+    matched_index: int
+    # When the last message from the leader arrived. None if there has been none in this term, or if
+    # the connection has broken since.
+    last_contact_ms: int | None = None
+    ack_due: bool = False  # Whether an acknowledgment is waiting for the disk.
+    latest_read_round: int = 0  # The leader's latest ReadIndex round, echoed in replies.
+    incoming: IncomingSnapshot | None = None  # None unless a snapshot is arriving.
+    has_yielded: bool = False  # Whether this node has postponed its election for another node.
 
 
 class BootstrapState:
