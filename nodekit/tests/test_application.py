@@ -244,7 +244,7 @@ async def test_periodic_and_past_events_require_explicit_subscription() -> None:
     routes = health.with_common_routes(FakeMonitoredNode(), hub, STATIC_FILES, (), "A node", "1")
     async with serving(Api("node", routes, Counters())) as (_, port):
         all_events = asyncio.create_task(send_request(port, "/events"))
-        await wait_until(lambda: hub.has_subscribers)
+        await wait_until(lambda: hub.subscribers)
         assert not hub.wants("regular")
         selected_events = asyncio.create_task(send_request(port, "/events?kinds=past,rare,regular"))
         await wait_until(lambda: call_count > 2)
@@ -269,7 +269,7 @@ async def test_each_new_subscriber_receives_a_periodic_event_at_once() -> None:
     routes = health.with_common_routes(FakeMonitoredNode(), hub, STATIC_FILES, (), "A node", "1")
     async with serving(Api("node", routes, Counters())) as (_, port):
         first = asyncio.create_task(send_request(port, "/events?kinds=hourly"))
-        await wait_until(lambda: hub.has_subscribers)
+        await wait_until(lambda: hub.subscribers)
         second = asyncio.create_task(send_request(port, "/events?kinds=hourly"))
         await wait_until(lambda: [len(each.lines) for each in hub.subscribers] == [0, 0])
         hub.close()
@@ -283,7 +283,7 @@ async def test_event_stream_runs_until_shutdown() -> None:
     async with serving(Api("node", routes, Counters())) as (_, port):
         hub.publish("before", n=0)
         stream = asyncio.create_task(send_request(port, "/events"))
-        await wait_until(lambda: hub.has_subscribers)
+        await wait_until(lambda: hub.subscribers)
         hub.publish("change", n=1)
         hub.close()
         _, head, body = await stream

@@ -40,9 +40,7 @@ def _parse_join(text: str) -> bool | tuple[Address, ...]:
     try:
         return yes_or_no(text)
     except ValueError:
-        if addresses := parse_addresses(text):
-            return addresses
-        raise ValueError(f"expected host:port, got {text!r}") from None
+        return parse_addresses(text)
 
 
 @dataclass(frozen=True, kw_only=True)

@@ -516,14 +516,14 @@ class LockNode:
     def _propose(self) -> None:
         """Propose the waiting requests, or an empty batch if a deadline is due."""
         if not self._core.is_leader:
-            if self._proposals.has_unproposed:
+            if self._proposals.unproposed_count:
                 self._proposals.reject_unproposed(self.admin.not_leader_error())
             return
         if self._started_term != self._core.term:
             self._start_term()
         cluster_ms = self._state.clock.observe(self._now_ms())
         self._core.advance_stamp(cluster_ms)
-        while self._proposals.has_unproposed and self._may_propose():
+        while self._proposals.unproposed_count and self._may_propose():
             requests = self._proposals.take_batch()
             if requests and not self._propose_batch(requests, cluster_ms):
                 return

@@ -73,11 +73,6 @@ class Proposals:
         self._queued: dict[int, list[PendingRequest]] = {}
 
     @property
-    def has_unproposed(self) -> bool:
-        """Whether the inbox contains any requests."""
-        return bool(self._inbox)
-
-    @property
     def unproposed_count(self) -> int:
         """The number of requests in the inbox."""
         return len(self._inbox)

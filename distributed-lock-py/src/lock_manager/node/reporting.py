@@ -141,7 +141,7 @@ class Reporter:
         line_count = len(outcomes.replies) + len(outcomes.resolutions) + len(outcomes.expired)
         if line_count and self.explainer.results.admit(line_count):
             self._explain(batch, outcomes)
-        if self._events.has_subscribers or self._has_retained_event:
+        if self._events.subscribers or self._has_retained_event:
             self._has_retained_event = False
             wants_frequent = self._events.wants(*FREQUENT_EVENTS)
             for command, reply in zip(batch.commands, outcomes.replies, strict=True):

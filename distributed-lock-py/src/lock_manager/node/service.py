@@ -190,7 +190,7 @@ class NodeService:
 
     def has_due_requests(self) -> bool:
         """Return whether there are writes to propose without further delay."""
-        return self.proposals.has_unproposed and self._flushes.delayed_wake is None
+        return self.proposals.unproposed_count > 0 and self._flushes.delayed_wake is None
 
     def fail_leader_requests(self) -> None:
         """Fail the requests that only a leader can complete."""

@@ -13,7 +13,6 @@ higher count, or the leader detects that the node lacks entries that it acknowle
 a repair.
 """
 
-import struct
 import zlib
 from pathlib import Path
 
@@ -21,8 +20,6 @@ from lock_manager.storage.directory import COMMITS_FILE
 from lock_manager.storage.errors import CorruptStoreError
 from lock_manager.vendor.nodekit.lifecycle.disk.errors import indicates_damage, indicates_full_disk
 from lock_manager.vendor.nodekit.system import files
-
-_RECORD = struct.Struct(">QI")  # The count, and the CRC-32 of its eight bytes.
 
 
 class CommitCounter:
@@ -64,10 +61,8 @@ def read_commit_count(path: Path) -> int | None:
         if not indicates_damage(error, path / COMMITS_FILE):
             raise
         return None
-    if len(record) != _RECORD.size or _RECORD.unpack(record)[1] != zlib.crc32(record[:8]):
-        return None
-    commits: int = _RECORD.unpack(record)[0]
-    return commits
+    commits = int.from_bytes(record[:8])
+    return commits if record == _encode_record(commits) else None
 
 
 def require_commit_count(path: Path) -> int:
@@ -88,5 +83,6 @@ def require_commit_count(path: Path) -> int:
 
 
 def _encode_record(commits: int) -> bytes:
-    count_bytes = commits.to_bytes(8, "big")
-    return _RECORD.pack(commits, zlib.crc32(count_bytes))
+    """Return the count in eight bytes, followed by their CRC-32 in four."""
+    count_bytes = commits.to_bytes(8)
+    return count_bytes + zlib.crc32(count_bytes).to_bytes(4)

@@ -42,7 +42,7 @@ class Harness:
 
     def has_pending_requests(self) -> bool:
         proposals = self.proposals
-        return bool(proposals.has_unproposed or proposals.batches_in_flight or proposals._queued)
+        return bool(proposals.unproposed_count or proposals.batches_in_flight or proposals._queued)
 
     def propose(self) -> None:
         requests = self.proposals.take_batch()
@@ -180,7 +180,7 @@ async def test_retry_that_races_with_cancel_is_proposed_again() -> None:
     for command in harness.proposals.abandon(first):
         harness.proposals.submit(command, None)
     harness.propose_and_commit()
-    assert harness.proposals.has_unproposed
+    assert harness.proposals.unproposed_count
     harness.propose_and_commit()
     harness.release("ann")
     assert harness.reply_type(retry) == "Acquired"

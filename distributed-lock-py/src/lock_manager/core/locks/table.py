@@ -103,16 +103,11 @@ class LockTable:
             return False
         free_capacity = lock.capacity - lock.load - added_weight
         entries_ahead = iter((lock.conversions or {}).values()) if hold else lock.queue_entries()
-        return self._available_after(lock, free_capacity, entries_ahead) >= 0
-
-    @staticmethod
-    def _available_after(lock: Lock, available: int, ahead: Iterable[WaitQueueEntry]) -> int:
-        """Return the capacity left after the entries in `ahead`. The result may be negative."""
-        for entry in ahead:
-            if available < 0:
+        for entry in entries_ahead:
+            if free_capacity < 0:
                 break
-            available -= lock.added_weight(entry)
-        return available
+            free_capacity -= lock.added_weight(entry)
+        return free_capacity >= 0
 
     @property
     def is_clean(self) -> bool:
