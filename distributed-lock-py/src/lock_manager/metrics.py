@@ -66,8 +66,7 @@ _DESCRIPTIONS = {
     "stalled_seconds": "how long clients have kept waiting behind the same holder, with gaps of up "
     "to two minutes. The leader exports the five longest stalls of 15 s or more. Requests with a "
     "value or a wait_ms of 24 hours are standbys and do not count, so give a candidate a value if "
-    "it campaigns with a limited wait. Unlimited waits of clients up to 0.6.0 look like standbys. "
-    "Requests with wait=0 do not count either, nor do callers that wait for another caller of "
-    "their own client",
+    "it campaigns with a limited wait. Requests with wait=0 do not count either, nor do callers "
+    "that wait for another caller of their own client",
 }
 _COUNTERS = tuple(name for name in Metrics.__dataclass_fields__ if name != "commit_ms")
