@@ -10,9 +10,8 @@ import msgspec
 from lock_manager.api import listing
 from lock_manager.api.backup import (
     RestoreBody,
-    encode_backup,
-    restore_command,
 )
+from lock_manager.api.backup_conversion import encode_backup, restore_command
 from lock_manager.api.leader_routing import LeaderRouter, WaiterLimit
 from lock_manager.api.overview import encode_overview
 from lock_manager.api.response_schemas import (

@@ -7,7 +7,8 @@ import msgspec
 import pytest
 from msgspec.structs import replace
 
-from lock_manager.api.backup import RestoreBody, encode_backup, restore_command
+from lock_manager.api.backup import RestoreBody
+from lock_manager.api.backup_conversion import encode_backup, restore_command
 from lock_manager.core.locks import views
 from lock_manager.core.locks.commands import LeaderStarted, RaiseTokens
 from lock_manager.core.locks.dedup import RETAIN_MS

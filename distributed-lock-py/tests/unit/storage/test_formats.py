@@ -43,7 +43,8 @@ from pathlib import Path
 import msgspec
 import pytest
 
-from lock_manager.api.backup import RestoreBody, restore_command
+from lock_manager.api.backup import RestoreBody
+from lock_manager.api.backup_conversion import restore_command
 from lock_manager.core.locks import views
 from lock_manager.core.locks.commands import (
     Acquire,
