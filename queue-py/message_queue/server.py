@@ -24,7 +24,7 @@ The rest of the package covers these topics:
 * Deduplication and dead letters: `core/delivery/dedupe.py`, `node/partition/dead_letters.py`
 * Topics: `core/delivery/topics.py`, `node/topics/publishing.py`, `node/partition/purging.py`,
   `node/partition/queue_keeper.py`
-* Backups and declared queues: `api/backup.py`, `node/declarations.py`
+* Backups and declared queues: `api/backup.py`, `sqs/declarations.py`
 * Routing, deadlines and listings: `node/routing/routing.py`, `node/routing/forwarding.py`,
   `node/routing/listing.py`
 * HTTP, streams and access: `api/handlers.py`, `api/stream.py`, `api/access.py`
@@ -52,11 +52,11 @@ from message_queue.api.routes import NAME, build_api
 from message_queue.api.stream import Streams
 from message_queue.config import Config, parse
 from message_queue.metrics import Metrics
-from message_queue.node.declarations import Declarations, DeclaringService
 from message_queue.node.lifecycle.startup import ClosedDirectory
 from message_queue.node.node import AnyMessage, QueueNode
 from message_queue.node.partition.memory_budget import retain_freed_memory
 from message_queue.node.ring import bootstrap
+from message_queue.sqs.declarations import Declarations, DeclaringService
 from message_queue.sqs.dispatch import Dispatcher
 from message_queue.sqs.http_api import SqsApi, StartingApi
 from message_queue.storage.data_dir import open_data_dir

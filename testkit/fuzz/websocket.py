@@ -15,14 +15,14 @@ from websockets.protocol import Protocol, Side
 
 from message_queue.api import frames
 from message_queue.api.access import Access
-from message_queue.api.responses import definite_failure
-from message_queue.api.service import Service
 from message_queue.api.stream import Streams
 from message_queue.api.websocket import CLOSE, FrameReader, ProtocolError, WebSocket
 from message_queue.core.ids import format_batch_receipt, message_id, message_uuid, pack_lsn
 from message_queue.core.operations import Operation, Produce, Response, Settle
 from message_queue.metrics import Metrics
-from message_queue.step_scheduler import StepScheduler
+from message_queue.node.responses import definite_failure
+from message_queue.node.service import NodeService
+from message_queue.transport.step_scheduler import StepScheduler
 from message_queue.vendor.nodekit.http.json_body import MAX_DEPTH
 from message_queue.vendor.nodekit.http.routes import COMMON_HEADERS
 from testkit.fuzz.harness import (
@@ -165,7 +165,7 @@ def _parse_with_websockets(traffic: bytes) -> list[Message]:
 
 
 class _UnavailableNode:
-    """A `Service` that records each operation and fails it. Its queues are empty."""
+    """A `NodeService` that records each operation and fails it. Its queues are empty."""
 
     def __init__(self) -> None:
         self.operations: list[Operation] = []
@@ -192,7 +192,7 @@ class _UnavailableNode:
 async def _serve(case: Case, traffic: bytes, split: Splitter) -> tuple[Outcome, list[str]]:
     """Return the operations that a stream starts, and its responses in sorted order."""
     node = _UnavailableNode()
-    streams = Streams(cast("Service", node), Metrics(), MAX_MESSAGE_BYTES, StepScheduler())
+    streams = Streams(cast("NodeService", node), Metrics(), MAX_MESSAGE_BYTES, StepScheduler())
     request, transport = upgrade_request(_HEADERS)
     request[COMMON_HEADERS] = ()
     handler = asyncio.create_task(streams.serve(request, Access()))

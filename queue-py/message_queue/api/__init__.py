@@ -16,15 +16,15 @@ A produce:
 9. `storage/log.py` `SegmentLog` writes and syncs.
 10. `core/replication/leader.py` `Leadership.on_append_reply` commits once a majority has the batch.
 11. `core/delivery/partition_queues.py` `PartitionQueues.put_run` makes the messages ready.
-12. `api/responses.py` `render` builds the 201 response.
+12. `node/responses.py` `render` builds the 201 response.
 
 A consume:
 
 1. `api/handlers.py` `Handlers.consume` routes the request, unless a message is ready on this node.
 2. `node/node.py` `QueueNode.serving_leader` checks the leader's lease.
 3. `core/delivery/dispatcher.py` `Dispatcher` leases a message without a disk write.
-4. `api/rendering.py` `slice_of` collects its fields and its body, which is usually in memory.
-5. `api/rendering.py` `render_message` builds the 200 response.
+4. `node/rendering.py` `slice_of` collects its fields and its body, which is usually in memory.
+5. `node/rendering.py` `render_message` builds the 200 response.
 
 An ack:
 

@@ -24,9 +24,7 @@ from msgspec.structs import replace
 
 from message_queue.api import frames
 from message_queue.api.frames import AckItem
-from message_queue.api.responses import ONE_ACKED, error_response
 from message_queue.api.schemas import AckFields
-from message_queue.api.service import Service
 from message_queue.core.ids import message_id, parse_batch_receipt, parse_id, parse_ids
 from message_queue.core.operations import (
     MAX_BATCH,
@@ -41,6 +39,8 @@ from message_queue.core.operations import (
 )
 from message_queue.core.placement.ring import PARTITIONS
 from message_queue.metrics import Metrics
+from message_queue.node.responses import ONE_ACKED, error_response
+from message_queue.node.service import NodeService
 from message_queue.vendor.nodekit.http.errors import ApiError
 
 log = logging.getLogger(__name__)
@@ -102,7 +102,7 @@ type _PartitionGroup = tuple[list[int], list[str | None], _Slots]
 
 
 def settle(
-    acks: list[PendingAck], service: Service, metrics: Metrics, forward: bool = True
+    acks: list[PendingAck], service: NodeService, metrics: Metrics, forward: bool = True
 ) -> None:
     """Send acks to their leaders, combining those for the same partition into one operation."""
     ack = acks[0]

@@ -33,7 +33,6 @@ from message_queue.api.schemas import (
     read_query,
     to_api_error,
 )
-from message_queue.api.service import Service
 from message_queue.api.topics import check_filter
 from message_queue.clock import wall_ms
 from message_queue.core.backup_records import (
@@ -60,6 +59,7 @@ from message_queue.core.operations import (
 )
 from message_queue.core.placement.ring import PARTITIONS
 from message_queue.core.sequence_sets import Count
+from message_queue.node.service import NodeService
 from message_queue.vendor.nodekit.http.errors import ApiError
 from message_queue.vendor.nodekit.http.request import Request
 from message_queue.vendor.nodekit.http.routes import Route
@@ -156,7 +156,7 @@ _TEXT_DECODERS: Final[dict[str, msgspec.json.Decoder[Any]]] = {
 class BackupHandlers:
     """The request handlers. Their names are the operation IDs in `/openapi.json`."""
 
-    def __init__(self, service: Service) -> None:
+    def __init__(self, service: NodeService) -> None:
         self._service = service
 
     async def backup(self, request: Request) -> None:

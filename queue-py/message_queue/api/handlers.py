@@ -15,7 +15,6 @@ from aiohttp import web
 
 from message_queue.api.access import UNLIMITED, Access, Scope
 from message_queue.api.acks import build_pending_ack, settle
-from message_queue.api.rendering import encode_json_list
 from message_queue.api.schemas import (
     ConsumeQuery,
     NackBody,
@@ -42,10 +41,11 @@ from message_queue.api.schemas import (
     respond_safely,
     select_page,
 )
-from message_queue.api.service import Delivered, Service, poll
 from message_queue.api.stream import Streams
-from message_queue.core.operations import Consume, Peek, Purge, PurgeMessage, Response
+from message_queue.core.operations import Consume, Delivered, Peek, Purge, PurgeMessage, Response
 from message_queue.metrics import Metrics
+from message_queue.node.rendering import encode_json_list
+from message_queue.node.service import NodeService, poll
 from message_queue.vendor.nodekit.config.addresses import parse_address
 from message_queue.vendor.nodekit.http.application import run_handler
 from message_queue.vendor.nodekit.http.auth import FORBIDDEN
@@ -71,7 +71,7 @@ class Handlers:
     """
 
     def __init__(
-        self, service: Service, metrics: Metrics, streams: Streams, access: Access
+        self, service: NodeService, metrics: Metrics, streams: Streams, access: Access
     ) -> None:
         self._access = access
         self._service = service

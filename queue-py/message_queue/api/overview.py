@@ -24,7 +24,7 @@ from message_queue.api.access import Access, Scope
 from message_queue.api.response_schemas import Size
 from message_queue.api.schemas import read_query
 from message_queue.core.delivery.diagnosis import STUCK_WORK
-from message_queue.step_scheduler import CHUNK_SIZE
+from message_queue.transport.step_scheduler import CHUNK_SIZE
 from message_queue.vendor.nodekit.http.request import Request
 from message_queue.vendor.nodekit.http.routes import Route
 from message_queue.vendor.nodekit.peers.proxy import PeerProxy, PeerQueryError

@@ -8,12 +8,12 @@ from message_queue.api.backup import BackupHandlers, backup_routes
 from message_queue.api.handlers import Handlers
 from message_queue.api.overview import OverviewHandler
 from message_queue.api.route_table import route_table
-from message_queue.api.service import Service
 from message_queue.api.status_schemas import NodeMetrics, NodeStatus
 from message_queue.api.stream import Streams
 from message_queue.api.topics import TopicHandlers, topic_routes
 from message_queue.config import Config
 from message_queue.metrics import Metrics
+from message_queue.node.service import NodeService
 from message_queue.vendor.nodekit.http import health
 from message_queue.vendor.nodekit.http.application import Api
 from message_queue.vendor.nodekit.http.auth import Tokens
@@ -27,7 +27,7 @@ NAME = "message-queue"
 
 
 def build_api(
-    service: Service,
+    service: NodeService,
     config: Config,
     metrics: Metrics,
     events: EventHub,

@@ -12,7 +12,6 @@ import msgspec
 from msgspec import UNSET, Meta
 from msgspec.structs import replace
 
-from message_queue.api.responses import RECEIPT_REMEDY
 from message_queue.core.ids import ParsedId, parse_id
 from message_queue.core.operations import (
     MAX_BATCH,
@@ -33,6 +32,7 @@ from message_queue.core.operations import (
     Response,
     Ticket,
 )
+from message_queue.node.responses import RECEIPT_REMEDY
 from message_queue.vendor.nodekit.http import json_body, request
 from message_queue.vendor.nodekit.http.application import run_handler
 from message_queue.vendor.nodekit.http.errors import ApiError

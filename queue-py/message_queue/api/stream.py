@@ -4,7 +4,7 @@ Each request item is started with a callback, so many can be in flight without a
 subscription has a *feeder* task that consumes while the subscription has *credit*, the number of
 further messages that the client will accept.
 
-A *step* is the processing of one event, such as an incoming frame (see `step_scheduler.py`).
+A *step* is the processing of one event, such as an incoming frame (see `StepScheduler`).
 Acks that arrive on any stream in the same step are sent to their leaders together, along with any
 earlier acks that had `more`. All output that one step produces for a client is sent as one frame.
 
@@ -61,11 +61,11 @@ from message_queue.api.schemas import (
     require_lease,
     require_message_id,
 )
-from message_queue.api.service import Delivered, Service
 from message_queue.api.subscriber import Subscriber
 from message_queue.api.websocket import TEXT, WebSocket
 from message_queue.core.operations import (
     MAX_WAIT_MS,
+    Delivered,
     DirectOperation,
     Extend,
     Nack,
@@ -77,7 +77,8 @@ from message_queue.core.operations import (
 )
 from message_queue.core.placement.ring import PARTITIONS
 from message_queue.metrics import Metrics
-from message_queue.step_scheduler import StepScheduler
+from message_queue.node.service import NodeService
+from message_queue.transport.step_scheduler import StepScheduler
 from message_queue.vendor.nodekit.http.errors import ApiError
 from message_queue.vendor.nodekit.http.routes import ON_TOKENS_RELOADED
 from message_queue.vendor.nodekit.observability.request_log import log_refusal
@@ -126,7 +127,7 @@ class Streams:
 
     def __init__(
         self,
-        service: Service,
+        service: NodeService,
         metrics: Metrics,
         max_bytes: int,
         scheduler: StepScheduler,

@@ -30,7 +30,6 @@ from message_queue.api.schemas import (
     respond_safely,
     select_page,
 )
-from message_queue.api.service import Service
 from message_queue.core.operations import (
     ConfigureTopic,
     DeleteTopic,
@@ -42,6 +41,7 @@ from message_queue.core.operations import (
     Unsubscribe,
 )
 from message_queue.core.topic_filter import parse_filter
+from message_queue.node.service import NodeService
 from message_queue.vendor.nodekit.http.errors import ApiError
 from message_queue.vendor.nodekit.http.request import Request
 from message_queue.vendor.nodekit.http.routes import Route
@@ -56,7 +56,7 @@ _SUBSCRIPTION_PARAMETERS = _TOPIC_PARAMETER | {"queue": 'The name of the queue. 
 class TopicHandlers:
     """The request handlers for topics. Their names are the operation IDs in `/openapi.json`."""
 
-    def __init__(self, service: Service, access: Access) -> None:
+    def __init__(self, service: NodeService, access: Access) -> None:
         self._service = service
         self._access = access
 

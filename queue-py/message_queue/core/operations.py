@@ -3,7 +3,7 @@
 An operation addresses one queue, or messages of one partition. The API layer creates it, and any
 node can forward it to the leader unchanged. The `Response` already contains the status and the JSON
 body for the client, so a forwarding node does not parse or build anything. The leader builds it
-outside the core, in `api/responses.py`.
+outside the core, in `node/responses.py`.
 """
 
 from collections.abc import Callable

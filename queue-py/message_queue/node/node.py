@@ -83,13 +83,13 @@ from message_queue.node.routing.listing import list_share
 from message_queue.node.routing.peer_table import PeerTable
 from message_queue.node.routing.routing import ORDERED_RETRY_S, Router
 from message_queue.node.topics.publishing import MatchScheduler
-from message_queue.step_scheduler import StepScheduler
 from message_queue.storage.data_dir import Identity
 from message_queue.storage.integrity import anchors
 from message_queue.storage.log import Fsync
 from message_queue.storage.recovery import RecoveryResult
 from message_queue.storage.store import Store
 from message_queue.transport.peers import Hello, PeerTransport
+from message_queue.transport.step_scheduler import StepScheduler
 from message_queue.vendor.nodekit.http.events import EventHub
 from message_queue.vendor.nodekit.lifecycle.lifecycle import Lifecycle
 from message_queue.vendor.nodekit.observability.explain import Explainer

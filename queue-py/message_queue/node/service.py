@@ -1,4 +1,4 @@
-"""The node's interface for the APIs, which know it as `api.service.Service`.
+"""The node's interface for the HTTP and SQS APIs.
 
 Single operations go straight to the router. This module adds the requests that combine several
 operations, and the node's reports about itself.
@@ -15,7 +15,6 @@ from typing import Any
 
 import msgspec
 
-from message_queue.api.responses import error_response
 from message_queue.clock import monotonic_ms
 from message_queue.core.delivery.message import (
     DEFAULT_MAX_DELIVERIES,
@@ -42,8 +41,9 @@ from message_queue.core.placement.proof import required_partitions
 from message_queue.core.placement.ring import PARTITIONS, partition_of
 from message_queue.metrics import Metrics
 from message_queue.node.node import QueueNode
+from message_queue.node.responses import NODE_LEFT, NODE_STOPPING, error_response
 from message_queue.node.routing.listing import collect
-from message_queue.step_scheduler import iter_chunks
+from message_queue.transport.step_scheduler import iter_chunks
 from message_queue.vendor.nodekit.lifecycle.facts import Reason, State
 
 log = logging.getLogger(__name__)
@@ -437,6 +437,25 @@ class NodeService:
         if response.status in (200, 202):
             await self._node.membership.wait_for_ring(response)
         return response
+
+
+async def poll(service: NodeService, operation: Consume, forward: bool = True) -> Delivered:
+    """Run a consume, and report a planned shutdown as an empty result instead of an error.
+
+    A consumer that has leased nothing loses nothing, and its next request goes to another node.
+    Some libraries, such as kombu, exit if a long poll fails.
+
+    A node that has left the cluster keeps running, so only the polls that were already waiting end
+    in this way. Otherwise its consumers would receive empty results forever.
+    """
+    was_ready = service.not_ready_reason() is None
+    delivered = await service.consume(operation, forward)
+    response = delivered.response
+    if response.status == 503 and (
+        response == NODE_STOPPING or (was_ready and response == NODE_LEFT)
+    ):
+        return Delivered(Response(204))
+    return delivered
 
 
 def _complete_dead_lettering(queue: str, old: Settings, changes: dict[str, Any]) -> dict[str, Any]:

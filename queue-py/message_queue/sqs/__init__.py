@@ -2,7 +2,8 @@
 
 `dispatch` identifies the protocol and the action of a request, and authenticates it. The handlers
 in `sending`, `receiving`, `queues` and `move_tasks` translate the action into operations on
-`api.service.Service`. `messages` and `attributes` convert between the two data models.
+`NodeService`. `messages` and `attributes` convert between the two data models. `declarations`
+creates the queues and topics of `--queues_file`, which may have SQS and SNS attributes.
 
 This layer has no storage of its own. SQS-specific properties of a queue, such as its tags, are
 stored under `sqs` in the queue's settings. Those of a message are stored in headers whose names

@@ -7,7 +7,7 @@ from typing import Final
 
 import msgspec
 
-from message_queue.api.service import Service
+from message_queue.node.service import NodeService
 from message_queue.sqs import query_protocol, schemas, signatures
 from message_queue.sqs.errors import SqsError, invalid_parameter, missing_parameter
 from message_queue.sqs.move_tasks import MoveTaskActions
@@ -36,7 +36,7 @@ class Dispatcher:
         tokens: The accepted keys and tokens, or None to accept any access key.
     """
 
-    def __init__(self, service: Service, scheme: str, tokens: Tokens | None) -> None:
+    def __init__(self, service: NodeService, scheme: str, tokens: Tokens | None) -> None:
         self.scheme = scheme
         self._tokens = tokens
         cache = QueueCache(service)
@@ -166,7 +166,7 @@ def validation_error(e: msgspec.ValidationError) -> SqsError:
     return invalid_parameter(message)
 
 
-def _build_action_table(service: Service, cache: QueueCache) -> Mapping[str, Action]:
+def _build_action_table(service: NodeService, cache: QueueCache) -> Mapping[str, Action]:
     sending, receiving = SendActions(service, cache), ReceiveActions(service, cache)
     queues, move_tasks = QueueActions(service, cache), MoveTaskActions(service, cache)
     return {

@@ -15,12 +15,13 @@ from typing import Any, Final
 import msgspec
 from msgspec import UNSET, Struct, UnsetType
 
-from message_queue.api.service import Service, produce_leading
 from message_queue.core.delivery.message import DEAD_SUFFIX
 from message_queue.core.operations import Consume, NewMessage, QueuePatterns, Redrive, Settle
 from message_queue.core.pass_through import (
     PassThrough,
 )
+from message_queue.node.partition.dead_letters import produce_leading
+from message_queue.node.service import NodeService
 from message_queue.sqs import attributes
 from message_queue.sqs.errors import (
     SqsError,
@@ -100,7 +101,7 @@ _decode_handle: Final = msgspec.json.Decoder(TaskHandle).decode
 class MoveTaskActions:
     """Handlers for the move task actions."""
 
-    def __init__(self, service: Service, cache: QueueCache) -> None:
+    def __init__(self, service: NodeService, cache: QueueCache) -> None:
         self._service = service
         self._cache = cache
         self._running: set[asyncio.Task[None]] = set()

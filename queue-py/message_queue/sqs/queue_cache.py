@@ -8,9 +8,9 @@ from typing import Any, Final
 
 import msgspec
 
-from message_queue.api.service import Service
 from message_queue.core.delivery.message import Settings
 from message_queue.core.operations import Response, ShowQueue
+from message_queue.node.service import NodeService
 from message_queue.sqs.errors import SqsError, no_such_queue, require_ok
 from message_queue.sqs.messages import QueueOptions, queue_options
 
@@ -25,7 +25,7 @@ _MAX_ENTRIES: Final = 4096
 class QueueCache:
     """A cache of queue options. Entries for the queues that this node owns are always current."""
 
-    def __init__(self, service: Service) -> None:
+    def __init__(self, service: NodeService) -> None:
         self._service = service
         self._loop = asyncio.get_running_loop()
         self._local: dict[str, tuple[Settings, QueueOptions]] = {}

@@ -6,9 +6,9 @@ from typing import Any, Final
 
 import msgspec
 
-from message_queue.api.service import Service
 from message_queue.core.delivery.message import Settings, default_settings
 from message_queue.core.operations import Purge
+from message_queue.node.service import NodeService
 from message_queue.sqs import attributes, protections
 from message_queue.sqs.errors import (
     SqsError,
@@ -40,7 +40,7 @@ MAX_LIST_RESULTS: Final = 1000
 class QueueActions:
     """Handlers for the actions that manage queues."""
 
-    def __init__(self, service: Service, cache: QueueCache) -> None:
+    def __init__(self, service: NodeService, cache: QueueCache) -> None:
         self._service = service
         self._cache = cache
 

@@ -10,13 +10,12 @@ from functools import partial
 from typing import Final, NamedTuple
 from zlib import crc32
 
-from message_queue.api.responses import ONE_ACKED
 from message_queue.api.schemas import consumer_name
-from message_queue.api.service import NODE_STOPPING, Delivered, Service, poll
 from message_queue.core.ids import parse_id
 from message_queue.core.operations import (
     MAX_VISIBILITY_MS,
     Consume,
+    Delivered,
     Extend,
     Response,
     Settle,
@@ -24,6 +23,8 @@ from message_queue.core.operations import (
     ack_statuses_decoder,
 )
 from message_queue.core.placement.ring import partition_of
+from message_queue.node.responses import NODE_STOPPING, ONE_ACKED
+from message_queue.node.service import NodeService, poll
 from message_queue.sqs.batches import (
     BatchResult,
     ErrorEntry,
@@ -96,7 +97,7 @@ def parse_handle(text: str, queue: str) -> ReceiptHandle:
 class ReceiveActions:
     """Handlers for the actions that consumers use."""
 
-    def __init__(self, service: Service, cache: QueueCache) -> None:
+    def __init__(self, service: NodeService, cache: QueueCache) -> None:
         self._service = service
         self._cache = cache
 

@@ -7,9 +7,9 @@ from typing import Final
 import msgspec
 from msgspec import UNSET, Struct, UnsetType
 
-from message_queue.api.service import Service
 from message_queue.core.ids import message_uuid
 from message_queue.core.operations import Produce, Response
+from message_queue.node.service import NodeService
 from message_queue.sqs.batches import (
     BatchResult,
     ErrorEntry,
@@ -53,7 +53,7 @@ _decode_ids: Final = msgspec.json.Decoder(_Ids).decode
 class SendActions:
     """Handlers for the actions that producers use."""
 
-    def __init__(self, service: Service, cache: QueueCache) -> None:
+    def __init__(self, service: NodeService, cache: QueueCache) -> None:
         self._service = service
         self._cache = cache
 

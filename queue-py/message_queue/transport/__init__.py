@@ -1,1 +1,1 @@
-"""Connections between the nodes of a cluster."""
+"""Connections between the nodes of a cluster, and the combining of output into frames."""

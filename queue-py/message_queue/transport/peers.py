@@ -17,7 +17,7 @@ import msgspec
 from aiohttp import web
 
 from message_queue.metrics import Metrics
-from message_queue.step_scheduler import StepScheduler
+from message_queue.transport.step_scheduler import StepScheduler
 from message_queue.vendor.nodekit.config.cluster_secret import ClusterSecret
 from message_queue.vendor.nodekit.http.auth import Tokens, access_digests
 from message_queue.vendor.nodekit.http.errors import ApiError

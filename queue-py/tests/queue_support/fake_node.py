@@ -10,9 +10,7 @@ from typing import cast
 
 import msgspec
 
-from message_queue.api.responses import definite_failure, error_response, unknown_outcome
 from message_queue.api.routes import NAME, build_api
-from message_queue.api.service import Service
 from message_queue.api.stream import Streams
 from message_queue.config import parse
 from message_queue.core.ids import unpack_lsn
@@ -29,7 +27,9 @@ from message_queue.core.operations import (
 )
 from message_queue.core.placement.ring import PARTITIONS
 from message_queue.metrics import Metrics
-from message_queue.step_scheduler import StepScheduler
+from message_queue.node.responses import definite_failure, error_response, unknown_outcome
+from message_queue.node.service import NodeService
+from message_queue.transport.step_scheduler import StepScheduler
 from message_queue.vendor.nodekit.http.auth import Tokens
 from message_queue.vendor.nodekit.http.events import EventHub
 from message_queue.vendor.nodekit.http.origins import Origins
@@ -48,7 +48,7 @@ type RawResponse = tuple[bytes, dict[bytes, bytes], bytes]
 
 
 class FakeNode:
-    """A fake `Service` whose behavior depends on the queue name.
+    """A fake `NodeService` whose behavior depends on the queue name.
 
     Most operations complete in the next event loop iteration. For queues whose name starts with
     `wait`, the test takes the callback from `waiting` and completes the operation itself. Queues
@@ -253,7 +253,7 @@ async def serving(tmp_path: Path, tokens: Tokens | None = None) -> AsyncIterator
         ]
     )
     node = FakeNode()
-    service = cast("Service", node)
+    service = cast("NodeService", node)
     server = RecordingServer(node, Origins(config.scheme, config.access))
     streams = Streams(service, node.metrics, config.max_body_bytes, StepScheduler())
     server.serve(build_api(service, config, node.metrics, EventHub(), streams, tokens))

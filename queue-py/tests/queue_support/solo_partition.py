@@ -10,7 +10,6 @@ from typing import Any
 import msgspec
 import pytest
 
-from message_queue.api.responses import error_response
 from message_queue.core.delivery.machine import PartitionMachine
 from message_queue.core.ids import parse_id, unpack_lsn
 from message_queue.core.messages import (
@@ -50,6 +49,7 @@ from message_queue.core.sequence_sets import Spans
 from message_queue.metrics import Metrics
 from message_queue.node.partition.memory_budget import MemoryBudget
 from message_queue.node.partition.partition_leader import PartitionLeader
+from message_queue.node.responses import error_response
 from message_queue.node.topics.publishing import MatchScheduler
 from message_queue.storage.log import Fsync
 from message_queue.storage.recovery import read_log

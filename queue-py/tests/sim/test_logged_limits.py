@@ -6,10 +6,10 @@ from pathlib import Path
 import pytest
 
 from message_queue import QueueError
-from message_queue.api.responses import error_response
 from message_queue.core.delivery import topics
 from message_queue.core.operations import Consume, NewMessage, Publication, Publish, Subscribe
 from message_queue.node.partition import partition_leader
+from message_queue.node.responses import error_response
 from message_queue.node.routing import routing
 from message_queue.sqs.errors import to_sqs_error
 from message_queue.vendor.nodekit.observability import request_log

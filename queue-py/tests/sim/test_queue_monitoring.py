@@ -78,7 +78,7 @@ def test_listing_of_settings_diagnoses_no_queue(
 def test_queue_listing_is_paged_and_yields_to_event_loop(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr("message_queue.step_scheduler.CHUNK_SIZE", 2)
+    monkeypatch.setattr("message_queue.transport.step_scheduler.CHUNK_SIZE", 2)
     names = [SPECIAL_NAME, *"bcdefghijk", "k.dead"]
     calls_per_iteration: Counter[object] = Counter()
     queue_stats = Inspector.stats

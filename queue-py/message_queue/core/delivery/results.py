@@ -1,6 +1,6 @@
 """The results of operations, as the delivery machine reports them.
 
-A result states what happened. `api/responses.py` chooses the status and builds the body for it.
+A result states what happened. `node/responses.py` chooses the status and builds the body for it.
 Results never leave the leader, so they are not part of the peer protocol.
 """
 

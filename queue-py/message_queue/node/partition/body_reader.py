@@ -13,7 +13,6 @@ from typing import Any
 
 import msgspec
 
-from message_queue.api.rendering import Slice, slice_of
 from message_queue.core.delivery.in_flight import InFlightBatch, Leased
 from message_queue.core.delivery.machine import PartitionMachine
 from message_queue.core.delivery.message import (
@@ -28,6 +27,7 @@ from message_queue.core.pass_through import (
 )
 from message_queue.core.sequence_sets import CHUNK_OFFSET_MASK, Spans
 from message_queue.node.partition.memory_budget import MemoryBudget
+from message_queue.node.rendering import Slice, slice_of
 from message_queue.storage.store import Store
 
 log = logging.getLogger(__name__)

@@ -30,15 +30,13 @@ leader changes before that, the dead letter has no reason.
 import asyncio
 import logging
 from collections import deque
-from collections.abc import Iterable, Mapping, Sequence
+from collections.abc import Awaitable, Callable, Iterable, Mapping, Sequence
 from itertools import zip_longest
 from typing import TYPE_CHECKING
 
 import msgspec
 from msgspec.structs import replace
 
-from message_queue.api.responses import error_response, has_unknown_outcome
-from message_queue.api.service import produce_leading
 from message_queue.core.delivery.acks import matches_any
 from message_queue.core.delivery.message import (
     MessageEntry,
@@ -51,12 +49,15 @@ from message_queue.core.delivery.message import (
 from message_queue.core.ids import WireLsn, lsn_from_wire, lsn_to_wire, message_id, parse_id
 from message_queue.core.operations import (
     NewMessage,
+    Operation,
+    Produce,
     PurgeMessage,
     QueuePatterns,
     Redrive,
     RedriveMessage,
     Response,
 )
+from message_queue.node.responses import error_response, has_unknown_outcome
 from message_queue.vendor.nodekit.observability.request_log import log_limit
 
 if TYPE_CHECKING:
@@ -595,3 +596,26 @@ def decode_provenance(text: bytes | None) -> Provenance | None:
         return _provenance_decoder.decode(b"{%b}" % (text or b""))
     except msgspec.MsgspecError:
         return None
+
+
+async def produce_leading(
+    execute: Callable[[Operation], Awaitable[Response]],
+    queue: str,
+    messages: Sequence[NewMessage],
+    must_exist: bool,
+) -> tuple[int, Response]:
+    """Produce `messages`, or only the leading ones if the queue is too full for all of them.
+
+    A produce is atomic, so a batch that exceeds the queue's `max_length` would never fit. The batch
+    is therefore halved after each 429 response.
+
+    Returns:
+        The number of messages in the last attempt, and its response. The queue has not stored any
+        of the other messages.
+    """
+    count = len(messages)
+    while True:
+        response = await execute(Produce(queue, tuple(messages[:count]), True, must_exist))
+        if response.status != 429 or count == 1:
+            return count, response
+        count //= 2

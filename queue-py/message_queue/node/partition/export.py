@@ -11,7 +11,6 @@ from typing import TYPE_CHECKING, Final, NamedTuple
 
 import msgspec
 
-from message_queue.api.responses import definite_failure
 from message_queue.core.backup_records import MessageRecord, QueueRecord, TopicRecord
 from message_queue.core.delivery.copies import logged_message_decoder
 from message_queue.core.delivery.message import (
@@ -33,6 +32,7 @@ from message_queue.core.operations import (
 from message_queue.core.pass_through import (
     pass_through_of,
 )
+from message_queue.node.responses import definite_failure
 
 if TYPE_CHECKING:
     from message_queue.node.partition.partition_leader import PartitionLeader

@@ -7,7 +7,6 @@ from operator import attrgetter
 import msgspec
 from msgspec.structs import replace
 
-from message_queue.api.rendering import Slice, render_message
 from message_queue.core.delivery.diagnosis import MAX_INSPECTED, Diagnosis, holder_of
 from message_queue.core.delivery.in_flight import InFlightBatch, Leased
 from message_queue.core.delivery.message import (
@@ -24,6 +23,7 @@ from message_queue.core.ids import message_id, message_uuid, parse_id
 from message_queue.core.operations import MAX_RESPONSE_BYTES, Peek, Response
 from message_queue.node.partition.body_reader import BodyReader, Spawn
 from message_queue.node.partition.dead_letters import decode_provenance
+from message_queue.node.rendering import Slice, render_message
 
 
 class Inspector:

@@ -20,19 +20,6 @@ from typing import TYPE_CHECKING
 
 import msgspec
 
-from message_queue.api.rendering import (
-    Slice,
-    delivery_receipt,
-    render_message,
-    render_messages,
-    slice_of,
-)
-from message_queue.api.responses import (
-    error_response,
-    render,
-    render_optional,
-    unknown_outcome,
-)
 from message_queue.core.delivery.dedupe import is_all_duplicates
 from message_queue.core.delivery.in_flight import Leased, ReceiptSpans, receipts_of
 from message_queue.core.delivery.inbox import NoSpace, TopicInbox
@@ -90,6 +77,19 @@ from message_queue.node.partition.export import export_page
 from message_queue.node.partition.inspection import Inspector
 from message_queue.node.partition.purging import Purger
 from message_queue.node.partition.queue_keeper import QueueKeeper
+from message_queue.node.rendering import (
+    Slice,
+    delivery_receipt,
+    render_message,
+    render_messages,
+    slice_of,
+)
+from message_queue.node.responses import (
+    error_response,
+    render,
+    render_optional,
+    unknown_outcome,
+)
 from message_queue.node.topics.fanout import Fanout
 from message_queue.node.topics.publishing import Publisher
 from message_queue.storage.disk_space import WriteBlockReason

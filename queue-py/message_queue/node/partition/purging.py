@@ -17,10 +17,10 @@ from typing import TYPE_CHECKING, Any, Final
 import msgspec
 from msgspec.structs import replace
 
-from message_queue.api.responses import render_optional
 from message_queue.core.delivery.inbox import TopicInbox
 from message_queue.core.ids import lsn_to_wire
 from message_queue.core.operations import ListTopics, Purge, Response, ShowTopic
+from message_queue.node.responses import render_optional
 from message_queue.node.routing.listing import collect
 
 if TYPE_CHECKING:

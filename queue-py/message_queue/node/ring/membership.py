@@ -18,7 +18,6 @@ from typing import TYPE_CHECKING, assert_never
 
 import msgspec
 
-from message_queue.api.responses import definite_failure, error_response, unknown_outcome
 from message_queue.clock import monotonic_ms
 from message_queue.core.messages import MAX_NODES, Member, Membership
 from message_queue.core.operations import ChangeRing, Response
@@ -36,6 +35,7 @@ from message_queue.core.replication import (
     Leave,
     NotLeader,
 )
+from message_queue.node.responses import definite_failure, error_response, unknown_outcome
 from message_queue.node.ring.bootstrap import (
     JoinRequest,
     RingAssignment,

@@ -13,7 +13,6 @@ from typing import Final
 
 from msgspec.structs import replace
 
-from message_queue.api.responses import error_response, unknown_outcome
 from message_queue.core.ids import tag_lsn, untag_lsn
 from message_queue.core.operations import (
     RESUME_ORDER,
@@ -35,6 +34,7 @@ from message_queue.core.operations import (
     target_partition,
 )
 from message_queue.core.placement.ring import stable_hash
+from message_queue.node.responses import error_response, unknown_outcome
 from message_queue.vendor.nodekit.observability.request_log import log_limit
 
 MAX_FORWARDS = 20_000

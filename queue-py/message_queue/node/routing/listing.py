@@ -18,11 +18,11 @@ from typing import TYPE_CHECKING, Any, Final
 import msgspec
 from msgspec import Struct
 
-from message_queue.api.rendering import encode_json_list
-from message_queue.api.responses import format_topic
 from message_queue.core.operations import ListQueues, ListTopics, Response
 from message_queue.core.placement.ring import PARTITIONS
-from message_queue.step_scheduler import iter_chunks
+from message_queue.node.rendering import encode_json_list
+from message_queue.node.responses import format_topic
+from message_queue.transport.step_scheduler import iter_chunks
 
 if TYPE_CHECKING:
     from message_queue.node.node import QueueNode

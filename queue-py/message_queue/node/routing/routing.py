@@ -39,7 +39,6 @@ from typing import TYPE_CHECKING
 from msgspec import Struct
 from msgspec.structs import replace
 
-from message_queue.api.responses import definite_failure, error_response, unknown_outcome
 from message_queue.core.operations import (
     IN_ORDER,
     RESUME_ORDER,
@@ -58,6 +57,7 @@ from message_queue.core.operations import (
     target_partition,
 )
 from message_queue.core.placement.ring import PARTITIONS, partition_of
+from message_queue.node.responses import definite_failure, error_response, unknown_outcome
 from message_queue.node.routing.forwarding import NO_RESPONSE, ForwardSender
 from message_queue.vendor.nodekit.observability.request_log import log_limit
 from message_queue.vendor.nodekit.system.tasks import set_result_if_pending

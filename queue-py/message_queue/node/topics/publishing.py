@@ -19,10 +19,10 @@ from collections.abc import Callable
 from operator import attrgetter
 from typing import TYPE_CHECKING, Final, NamedTuple, cast
 
-from message_queue.api.responses import definite_failure, error_response
 from message_queue.core.delivery.topics import Matches, PartitionTopics
 from message_queue.core.operations import Publish, ResponseCallback
 from message_queue.core.topic_filter import Steps
+from message_queue.node.responses import definite_failure, error_response
 from message_queue.vendor.nodekit.observability.logs import RateLimitedLogger
 from message_queue.vendor.nodekit.observability.request_log import log_limit
 

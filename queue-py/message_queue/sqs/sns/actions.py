@@ -6,7 +6,7 @@ from typing import Final
 
 import msgspec
 
-from message_queue.api.service import Service
+from message_queue.node.service import NodeService
 from message_queue.sqs.errors import SqsError
 from message_queue.sqs.queue_cache import QueueCache
 from message_queue.sqs.request import CHECKED_ON_CHANGE, Action
@@ -55,7 +55,7 @@ class _AnyParams(msgspec.Struct):
     """The parameters of a refused action, which are ignored."""
 
 
-def build_action_table(service: Service, cache: QueueCache) -> Mapping[str, Action]:
+def build_action_table(service: NodeService, cache: QueueCache) -> Mapping[str, Action]:
     """Return the SNS actions by name."""
     topics, publishing = TopicActions(service), PublishActions(service)
     subscriptions = SubscriptionActions(service, cache)

@@ -16,9 +16,9 @@ from uuid import uuid4
 import msgspec
 from msgspec.structs import replace
 
-from message_queue.api.rendering import format_timestamp
-from message_queue.api.service import Service
 from message_queue.core.operations import Publication, Publish, ShowTopic
+from message_queue.node.rendering import format_timestamp
+from message_queue.node.service import NodeService
 from message_queue.sqs.batches import BatchResult, check_entries, check_total_size, error_entry
 from message_queue.sqs.errors import SqsError
 from message_queue.sqs.messages import (
@@ -60,7 +60,7 @@ class PublishResult(msgspec.Struct):
 class PublishActions:
     """Handlers for the actions that publishers use."""
 
-    def __init__(self, service: Service) -> None:
+    def __init__(self, service: NodeService) -> None:
         self._service = service
 
     async def publish(self, request: SnsRequest, params: PublishParams) -> None:

@@ -6,8 +6,8 @@ from uuid import NAMESPACE_URL, uuid5
 
 import msgspec
 
-from message_queue.api.service import Service
 from message_queue.core.operations import Configure, ShowTopic, Subscribe, Subscription, Unsubscribe
+from message_queue.node.service import NodeService
 from message_queue.sqs.attributes import queue_from_arn
 from message_queue.sqs.errors import SqsError
 from message_queue.sqs.messages import ACCOUNT, arn
@@ -31,7 +31,7 @@ _DEFAULT_SUBSCRIPTION: Final = Subscription(envelope=True, must_exist=True)
 class SubscriptionActions:
     """Handlers for the actions that manage subscriptions."""
 
-    def __init__(self, service: Service, cache: QueueCache) -> None:
+    def __init__(self, service: NodeService, cache: QueueCache) -> None:
         self._service = service
         self._cache = cache
 

@@ -6,7 +6,6 @@ from typing import Any, Final
 
 import msgspec
 
-from message_queue.api.service import Service
 from message_queue.core.operations import (
     Configure,
     ConfigureTopic,
@@ -14,6 +13,7 @@ from message_queue.core.operations import (
     ShowTopic,
     TopicOperation,
 )
+from message_queue.node.service import NodeService
 from message_queue.sqs import protections
 from message_queue.sqs.attributes import MAX_TAGS, TAG_PREFIX, differs, prepare_tags, tags_in
 from message_queue.sqs.errors import SqsError, to_sqs_error
@@ -33,7 +33,7 @@ PAGE_SIZE: Final = 100
 _NAME: Final = re.compile(r"[A-Za-z0-9_-]{1,256}|[A-Za-z0-9_-]{1,251}\.fifo", re.ASCII)
 
 
-async def execute(service: Service, operation: TopicOperation | Configure) -> dict[str, Any]:
+async def execute(service: NodeService, operation: TopicOperation | Configure) -> dict[str, Any]:
     """Run an operation and return its result, or raise `SqsError`."""
     response = await service.execute(operation)
     if response.status >= 400:
@@ -41,7 +41,7 @@ async def execute(service: Service, operation: TopicOperation | Configure) -> di
     return msgspec.json.decode(response.body, type=dict[str, Any])
 
 
-async def visible_topics(service: Service, request: SnsRequest) -> list[dict[str, Any]]:
+async def visible_topics(service: NodeService, request: SnsRequest) -> list[dict[str, Any]]:
     """Return the descriptions of the topics that the caller may use, or raise `SqsError`."""
     listing = await service.topics()
     if not listing["complete"]:  # SNS has no way to mark a list as incomplete.
@@ -52,7 +52,7 @@ async def visible_topics(service: Service, request: SnsRequest) -> list[dict[str
 class TopicActions:
     """Handlers for the actions that manage topics."""
 
-    def __init__(self, service: Service) -> None:
+    def __init__(self, service: NodeService) -> None:
         self._service = service
 
     async def create(self, request: SnsRequest, params: CreateTopic) -> None:

@@ -9,7 +9,6 @@ from typing import Any
 
 import msgspec
 
-from message_queue.api.responses import render, render_optional
 from message_queue.core.delivery.in_flight import Leased, receipts_of
 from message_queue.core.delivery.machine import SETTINGS_PREFIX, PartitionMachine
 from message_queue.core.delivery.message import MessageMeta, Receipt, decode_meta
@@ -33,6 +32,7 @@ from message_queue.core.replication import (
     LeadershipLost,
     PartitionState,
 )
+from message_queue.node.responses import render, render_optional
 from queue_support.delivery_helpers import flatten_entries, restore
 from queue_support.delivery_invariants import check
 from queue_support.sim.checker import StoppingHarness

@@ -29,9 +29,9 @@ from message_queue.client import QueueClient
 from message_queue.client.leases import LeaseKeeper
 from message_queue.config import parse
 from message_queue.core.placement.ring import PARTITIONS, partition_of
-from message_queue.node.declarations import Declarations
 from message_queue.node.node import QueueNode
 from message_queue.node.partition.partition_leader import PartitionLeader
+from message_queue.sqs.declarations import Declarations
 from message_queue.storage import compaction, segments
 from message_queue.storage import log as log_module
 from message_queue.vendor.nodekit.config.settings import ConfigError

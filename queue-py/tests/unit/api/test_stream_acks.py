@@ -8,7 +8,7 @@ import msgspec
 from message_queue.api import stream
 from message_queue.api.websocket import TEXT
 from message_queue.core.operations import Consume, Nack, Settle
-from message_queue.step_scheduler import StepScheduler
+from message_queue.transport.step_scheduler import StepScheduler
 from queue_support.fake_node import FakeNode, until
 from queue_support.http_requests import UNAVAILABLE_PARTITION, WAITING_PARTITION, fake_id, lsn
 from testkit.sim.virtual_loop import run_virtually

@@ -10,7 +10,6 @@ from array import array
 
 import msgspec
 
-from message_queue.api.responses import ONE_ACKED, render, render_optional
 from message_queue.core.delivery.backlog import IndexEntry
 from message_queue.core.delivery.in_flight import InFlightBatch
 from message_queue.core.delivery.machine import PartitionMachine
@@ -21,6 +20,7 @@ from message_queue.core.delivery.queue_table import QUEUE_BYTES
 from message_queue.core.ids import message_id, pack_lsn
 from message_queue.core.operations import NewMessage, Produce, Settle
 from message_queue.core.replication import AckDraft, RunDraft
+from message_queue.node.responses import ONE_ACKED, render, render_optional
 from queue_support.delivery_helpers import cached_lsns, flatten_entries
 from queue_support.delivery_invariants import check
 

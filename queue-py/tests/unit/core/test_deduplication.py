@@ -5,13 +5,13 @@ Each operation has an integer token, under which the harness returns its respons
 
 import pytest
 
-from message_queue.api.responses import render_optional
 from message_queue.core.delivery.dedupe import is_all_duplicates
 from message_queue.core.delivery.machine import PartitionMachine
 from message_queue.core.delivery.message import DEDUPE_WINDOW_MS
 from message_queue.core.ids import pack_lsn
 from message_queue.core.operations import Configure, NewMessage, Produce, Purge, Response
 from message_queue.core.replication import AckDraft, RunDraft
+from message_queue.node.responses import render_optional
 
 EPOCH = 130
 NOW_MS = 1_000

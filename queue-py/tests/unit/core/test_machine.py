@@ -10,7 +10,6 @@ from typing import Any
 import msgspec
 import pytest
 
-from message_queue.api.responses import render, render_optional
 from message_queue.core.delivery import proposals
 from message_queue.core.delivery.machine import (
     MAX_PRODUCE_BATCH_BYTES,
@@ -33,6 +32,7 @@ from message_queue.core.operations import (
     ack_statuses_decoder,
 )
 from message_queue.core.replication import AckDraft, Draft, PutDraft, RunDraft, SetDraft
+from message_queue.node.responses import render, render_optional
 from queue_support.delivery_helpers import flatten_entries, restore
 from queue_support.delivery_invariants import check
 

@@ -5,13 +5,13 @@ from uuid import UUID
 import msgspec
 import pytest
 
-from message_queue.api.responses import render
 from message_queue.core.delivery.epoch_tags import NEVER_ISSUED, TAG_PREFIX, EpochTags
 from message_queue.core.delivery.machine import PartitionMachine
 from message_queue.core.delivery.message import DEDUPE_WINDOW_MS
 from message_queue.core.ids import message_id, message_uuid, pack_lsn, parse_id, tag_lsn
 from message_queue.core.operations import NewMessage, Produce
 from message_queue.core.replication import AckDraft, Draft, PutDraft, SetDraft
+from message_queue.node.responses import render
 from queue_support.delivery_helpers import restore
 
 EPOCH, TAG = 1024, (1 << 29) - 1

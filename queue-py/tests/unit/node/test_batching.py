@@ -18,7 +18,7 @@ from message_queue.node.partition.batching import (
     BatchingPolicy,
     Proposer,
 )
-from message_queue.step_scheduler import StepScheduler
+from message_queue.transport.step_scheduler import StepScheduler
 from queue_support.solo_partition import until
 
 

@@ -11,12 +11,12 @@ from pathlib import Path
 import msgspec
 import pytest
 
-from message_queue.api.responses import error_response
 from message_queue.config import Config, parse
 from message_queue.core.messages import Membership
 from message_queue.core.operations import Response
 from message_queue.core.placement.membership import admit, dismiss, finish, initial_ring
 from message_queue.metrics import Metrics
+from message_queue.node.responses import error_response
 from message_queue.node.ring.bootstrap import (
     JoinRequest,
     RingAssignment,

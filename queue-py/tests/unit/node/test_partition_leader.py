@@ -14,7 +14,6 @@ import msgspec
 import pytest
 import pytest_asyncio
 
-from message_queue.api.responses import error_response
 from message_queue.core.delivery.queue_table import QUEUE_BYTES
 from message_queue.core.ids import parse_id
 from message_queue.core.messages import DiskState
@@ -33,6 +32,7 @@ from message_queue.core.operations import (
 from message_queue.core.placement.ring import partition_of
 from message_queue.node.partition.memory_budget import MemoryBudget
 from message_queue.node.partition.partition_leader import PartitionLeader
+from message_queue.node.responses import error_response
 from queue_support.solo_partition import (
     SoloNode,
     consume,

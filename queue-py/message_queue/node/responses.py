@@ -67,6 +67,9 @@ def definite_failure(error: str, detail: str = "") -> Response:
     return error_response(503, error, 1, definite=True, **({"detail": detail} if detail else {}))
 
 
+NODE_STOPPING: Final = definite_failure("Node is stopping")
+NODE_LEFT: Final = definite_failure("Node has left the cluster")
+
 # Results
 
 

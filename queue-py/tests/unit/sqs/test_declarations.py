@@ -5,7 +5,7 @@ from pathlib import Path
 
 import pytest
 
-from message_queue.node.declarations import Declarations
+from message_queue.sqs.declarations import Declarations
 from message_queue.vendor.nodekit.config.settings import ConfigError
 
 

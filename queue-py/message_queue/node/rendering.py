@@ -17,7 +17,7 @@ from message_queue.core.operations import MAX_RUNS
 from message_queue.core.pass_through import (
     PassThrough,
 )
-from message_queue.step_scheduler import iter_chunks
+from message_queue.transport.step_scheduler import iter_chunks
 
 _YEAR_10000_S = 253_402_300_800  # `datetime` cannot represent this time or later ones.
 

@@ -8,7 +8,7 @@ import asyncio
 
 import pytest
 
-from message_queue.step_scheduler import StepScheduler
+from message_queue.transport.step_scheduler import StepScheduler
 
 
 async def test_callback_runs_when_outermost_step_ends() -> None:
