@@ -6,17 +6,16 @@ The `kind` of a piece is the first byte of its frame, which has the FIN bit and 
 import asyncio
 import json
 from collections.abc import Callable, Iterator
-from contextlib import suppress
 from typing import Any, NoReturn, cast
 
 import msgspec
-from websockets.frames import Close, CloseCode, Frame, Opcode
+from websockets.frames import Close, Frame, Opcode
 from websockets.protocol import Protocol, Side
 
 from message_queue.api import frames
 from message_queue.api.access import Access
 from message_queue.api.stream import Streams
-from message_queue.api.websocket import CLOSE, FrameReader, ProtocolError, WebSocket
+from message_queue.api.websocket import WebSocket
 from message_queue.core.ids import format_batch_receipt, message_id, message_uuid, pack_lsn
 from message_queue.core.operations import Operation, Produce, Response, Settle
 from message_queue.metrics import Metrics
@@ -39,7 +38,6 @@ from testkit.fuzz.harness import (
 
 CODEC = msgspec.json
 MAX_MESSAGE_BYTES = 3000  # The fuzzer's inputs can exceed this.
-_MAX_HEADER_BYTES = 14
 _FINAL = 0x80
 _HEADERS = {
     "Upgrade": "websocket",
@@ -48,7 +46,6 @@ _HEADERS = {
     "Sec-WebSocket-Key": "A" * 22 + "==",
 }
 _UNAVAILABLE = definite_failure("No quorum")
-type Message = tuple[int, bytes]
 
 
 def seeds() -> Iterator[Case]:
@@ -108,60 +105,34 @@ def _encode(piece: Piece) -> bytes:
 
 
 async def check(case: Case) -> int:
-    """Compare the frame parser with `websockets`, and then serve the traffic as a stream."""
+    """Serve the traffic as a stream, both in one read and in several."""
     traffic = b"".join(map(_encode, case.pieces))
-    # The two parsers detect some errors at different bytes of a frame, so complete the last frame.
-    padded = traffic + bytes(MAX_MESSAGE_BYTES + 2 * _MAX_HEADER_BYTES)
-    messages = _parse(padded)
-    assert messages == _parse_with_websockets(padded)
     whole, whole_responses = await _serve(case, traffic, unsplit)
     split, split_responses = await _serve(case, traffic, case.split)
     check_same_outcome(whole, split)
     assert whole.is_closed or whole_responses == split_responses
     # The node reports any `RecursionError` as deep nesting, which could hide a runaway recursion.
     if any("'error': 'JSON nested too deeply'" in response for response in split_responses):
-        assert any(text.count(b"[") + text.count(b"{") > MAX_DEPTH for _, text in messages)
+        assert any(text.count(b"[") + text.count(b"{") > MAX_DEPTH for text in _messages(traffic))
     return len(split.messages) + len(split_responses)
 
 
-def _parse(traffic: bytes) -> list[Message]:
-    """Return the messages up to the first close frame or error."""
-    reader, offset = FrameReader(MAX_MESSAGE_BYTES), 0
-    messages: list[Message] = []
-    with suppress(ProtocolError):
-        while offset < len(traffic) and not (messages and messages[-1][0] == CLOSE):
-            # Never read beyond a frame, because an error discards the messages of the same read.
-            size = reader._needed_bytes - reader._buffered_bytes if reader._parts else 2
-            messages += reader.feed(traffic[offset : offset + max(1, size)])
-            offset += max(1, size)
-    return messages
-
-
-def _parse_with_websockets(traffic: bytes) -> list[Message]:
-    """Return what `_parse` must return."""
-    # The library's own size limit would also count a ping between two fragments.
-    protocol = Protocol(Side.SERVER, max_size=None)
+def _parse(traffic: bytes) -> list[Frame]:
+    """Return a client's frames up to the first close frame or error."""
+    protocol = Protocol(Side.SERVER, max_size=MAX_MESSAGE_BYTES)
     protocol.receive_data(traffic)
-    messages: list[Message] = []
-    fragments: list[Frame] = []
-    for frame in cast("list[Frame]", protocol.events_received()):
-        if frame.opcode in (Opcode.PING, Opcode.PONG):
-            messages.append((frame.opcode, bytes(frame.data)))
-        if frame.opcode >= CLOSE:
-            continue
-        fragments.append(frame)
-        payload = b"".join(fragment.data for fragment in fragments)
-        if len(payload) > MAX_MESSAGE_BYTES:
-            return messages
-        if frame.fin:
-            messages.append((fragments[0].opcode, payload))
-            fragments.clear()
-    # The library has no event for a close frame between two fragments, which RFC 6455 allows.
-    if (close := protocol.close_rcvd) is not None:
-        messages.append(
-            (CLOSE, b"" if close.code == CloseCode.NO_STATUS_RCVD else close.serialize())
-        )
-    return messages
+    return cast("list[Frame]", protocol.events_received())
+
+
+def _messages(traffic: bytes) -> Iterator[bytes]:
+    """Yield a client's messages, joining their fragments."""
+    text = b""
+    for frame in _parse(traffic):
+        if frame.opcode < Opcode.CLOSE:
+            text += frame.data
+            if frame.fin:
+                yield text
+                text = b""
 
 
 class _UnavailableNode:
@@ -197,13 +168,13 @@ async def _serve(case: Case, traffic: bytes, split: Splitter) -> tuple[Outcome, 
     request[COMMON_HEADERS] = ()
     handler = asyncio.create_task(streams.serve(request, Access()))
     await run_ready_callbacks()
-    reader = cast("WebSocket", transport.get_protocol())._reader
+    websocket = cast("WebSocket", transport.get_protocol())
     transport.output.clear()
     transport.is_stalled = case.is_stalled
 
     def check_buffers() -> None:
-        assert len(reader._fragments) <= MAX_MESSAGE_BYTES
-        assert sum(map(len, reader._parts)) <= MAX_MESSAGE_BYTES + _MAX_HEADER_BYTES
+        unparsed = websocket._protocol.reader.buffer
+        assert len(websocket._fragments) + len(unparsed) <= MAX_MESSAGE_BYTES
 
     await transport.receive(split(traffic), check_buffers)
     await asyncio.sleep(1.5)  # Longer than the close handshake may take.
@@ -217,7 +188,7 @@ async def _serve(case: Case, traffic: bytes, split: Splitter) -> tuple[Outcome, 
     assert client.parser_exc is None, "the node has sent an invalid frame"
     assert outcome.is_closed == (client.close_rcvd is not None), "the close frame is missing"
     sent = cast("list[Frame]", client.events_received())
-    pings = [payload for opcode, payload in _parse(traffic) if opcode == Opcode.PING]
+    pings = [frame.data for frame in _parse(traffic) if frame.opcode is Opcode.PING]
     if pings and not outcome.is_closed:
         assert Frame(Opcode.PONG, pings[-1]) in sent, "the last ping has no response"
     responses = [

@@ -10,6 +10,7 @@ from typing import Annotated, Final, final
 
 import msgspec
 from msgspec import Meta
+from websockets.typing import Subprotocol
 
 from message_queue.api.schemas import (
     AckFields,
@@ -27,7 +28,7 @@ from message_queue.api.schemas import (
 from message_queue.core.operations import MAX_BATCH, Name, Response
 from message_queue.vendor.nodekit.http.errors import ApiError
 
-SUBPROTOCOL: Final = "message-queue.2"
+SUBPROTOCOL: Final = Subprotocol("message-queue.2")
 MAX_ITEMS: Final = 1000
 """Maximum number of items in one frame."""
 MAX_CREDIT: Final = MAX_BATCH

@@ -27,7 +27,8 @@ from contextlib import suppress
 from functools import partial
 from typing import Any, assert_never
 
-from aiohttp import WSCloseCode, web
+from aiohttp import web
+from websockets.frames import CloseCode
 
 from message_queue.api import frames
 from message_queue.api.access import UNLIMITED, Access, Scope
@@ -62,7 +63,7 @@ from message_queue.api.schemas import (
     require_message_id,
 )
 from message_queue.api.subscriber import Subscriber
-from message_queue.api.websocket import TEXT, WebSocket
+from message_queue.api.websocket import WebSocket
 from message_queue.core.operations import (
     MAX_WAIT_MS,
     Delivered,
@@ -281,6 +282,7 @@ class _Stream:
         self._ws = WebSocket(
             request,
             self._on_frame,
+            self.flush,
             max_bytes=max_bytes,
             heartbeat_s=HEARTBEAT_S,
             subprotocol=frames.SUBPROTOCOL,
@@ -309,7 +311,7 @@ class _Stream:
     def _check_token(self, access: Access, authorization: str | None) -> None:
         """Close the connection if a reload of the tokens file has changed its token's rights."""
         if not access.is_current(authorization, self._scope):
-            self._ws.close(WSCloseCode.POLICY_VIOLATION, "the token's rights have changed")
+            self._ws.close(CloseCode.POLICY_VIOLATION, "the token's rights have changed")
 
     def _on_task_done(self, task: asyncio.Task[Any]) -> None:
         """Abort the connection if one of its tasks has raised an exception."""
@@ -324,17 +326,14 @@ class _Stream:
         for subscription in self._subscriptions.values():
             subscription.task.cancel()
         await wait_for_event(self._idle, SHUTDOWN_WAIT_S)
-        self._ws.close(WSCloseCode.GOING_AWAY, "node is stopping")
+        self._ws.close(CloseCode.GOING_AWAY, "node is stopping")
         with suppress(TimeoutError):
             async with asyncio.timeout(SHUTDOWN_WAIT_S):
                 await self._ws.wait_closed()
 
     # --- Input ------------------------------------------------------------------------------------
 
-    def _on_frame(self, opcode: int, payload: bytes) -> None:
-        if opcode != TEXT:
-            self._ws.close(WSCloseCode.UNSUPPORTED_DATA, "only text frames are supported")
-            return
+    def _on_frame(self, payload: bytes) -> None:
         self._scheduler.sender = self
         try:
             for item in frames.parse(payload):
@@ -567,12 +566,11 @@ class _Stream:
         ws = self._ws
         while self._unsent:
             if ws.is_full:
-                ws.when_drained(self.flush)
-                return
+                return  # The WebSocket calls this method again when it has drained.
             items = self._unsent
             if self._unsent_bytes > TARGET_FRAME_BYTES:
                 items = self._take_prefix(TARGET_FRAME_BYTES)
-            if not ws.send(b"[%b]" % b",".join(items), TEXT):
+            if not ws.send(b"[%b]" % b",".join(items)):
                 return
             self._mark_sent(items)
         self._flushing = False

@@ -6,7 +6,6 @@ from random import Random
 import msgspec
 
 from message_queue.api import stream
-from message_queue.api.websocket import TEXT
 from message_queue.core.operations import Consume, Nack, Settle
 from message_queue.transport.step_scheduler import StepScheduler
 from queue_support.fake_node import FakeNode, until
@@ -25,9 +24,9 @@ class FakeWebSocket:
         self._stream._ws = self
 
     def submit(self, *items: dict) -> None:
-        self._stream._on_frame(TEXT, msgspec.json.encode(items))
+        self._stream._on_frame(msgspec.json.encode(items))
 
-    def send(self, payload: bytes, _: int) -> bool:
+    def send(self, payload: bytes) -> bool:
         self.received += msgspec.json.decode(payload)
         return True
 
