@@ -23,6 +23,7 @@ import random
 from collections import deque
 from collections.abc import Callable
 from dataclasses import dataclass, field
+from functools import partial
 from typing import TYPE_CHECKING, Any
 
 from websockets.frames import CloseCode
@@ -104,7 +105,9 @@ class StreamConnection:
         self._on_stray_delivery = on_stray_delivery
         self._loop = asyncio.get_running_loop()
         self._generation = forking.generation()
-        self._dialer = Dialer(self.group, self, self._on_link, self._on_dial_failure)
+        self._dialer = Dialer(
+            self.group, partial(Link, listener=self), self._on_link, self._on_dial_failure
+        )
         self._links: list[Link] = []
         self._abandoned_links: set[Link] = set()
         """The late and lost links that already count in `failovers`."""

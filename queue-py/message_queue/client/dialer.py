@@ -16,7 +16,6 @@ import logging
 import math
 import random
 from collections.abc import Callable, Sequence
-from typing import TYPE_CHECKING
 
 from message_queue.client.errors import (
     QueueError,
@@ -34,9 +33,6 @@ from message_queue.vendor.nodekit.client.group import NodeGroup
 from message_queue.vendor.nodekit.client.messages import Response
 from message_queue.vendor.nodekit.client.nodes import Health, Node
 from message_queue.vendor.nodekit.client.runtime.stalls import ResponseTimeout
-
-if TYPE_CHECKING:
-    from message_queue.client.connection import StreamConnection
 
 log = logging.getLogger(__name__)
 
@@ -95,7 +91,7 @@ class Dialer:
 
     Args:
         group: The nodes and their health, which the client's HTTP requests share.
-        listener: The listener of each new link.
+        create_link: Returns a new link to a node, which is not yet open.
         on_link: Receives each new link, and the late link to the same URL that it replaces.
         on_failure: Called after a failed attempt. It receives an error if every URL has failed in a
             way that a retry cannot fix, and otherwise None.
@@ -104,12 +100,12 @@ class Dialer:
     def __init__(
         self,
         group: NodeGroup,
-        listener: StreamConnection,
+        create_link: Callable[[Node], Link],
         on_link: Callable[[Link, Link | None], None],
         on_failure: Callable[[QueueError | None], None],
     ) -> None:
         self._group = group
-        self._listener = listener
+        self._create_link = create_link
         self._on_link = on_link
         self._on_failure = on_failure
         self._loop = asyncio.get_running_loop()
@@ -210,7 +206,7 @@ class Dialer:
 
     async def _connect(self, endpoint: _Endpoint) -> None:
         """Make one attempt. An unexpected error is logged, and the usual backoff follows."""
-        link = Link(endpoint.node, self._listener)
+        link = self._create_link(endpoint.node)
         try:
             await self._open(endpoint, link)
         except Exception as error:

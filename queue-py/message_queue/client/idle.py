@@ -8,8 +8,8 @@ queue's statistics.
 from typing import Final
 
 from message_queue.client.administration import Administrator, find_queue
-from message_queue.client.session import Session
 from message_queue.vendor.nodekit.client.failover import limits_for
+from message_queue.vendor.nodekit.client.group import NodeGroup
 
 MIN_IDLE_S: Final = 0.1
 FAILOVER_S: Final = 3.0
@@ -27,12 +27,12 @@ class IdleCheck:
         delayed_count: How many of those were delayed at the last check, or may have been.
     """
 
-    def __init__(self, session: Session, queue: str, idle_s: float, timeout_s: float) -> None:
+    def __init__(self, group: NodeGroup, queue: str, idle_s: float, timeout_s: float) -> None:
         self.idle_s = idle_s
         self.returned_ids: set[str] = set()
         self.delayed_count = 0
         self._queue = queue
-        self._admin = Administrator(session.connection.group, limits_for(timeout_s))
+        self._admin = Administrator(group, limits_for(timeout_s))
 
     async def has_ready_messages(self) -> bool:
         """Return whether the queue has ready messages, and update `delayed_count`.

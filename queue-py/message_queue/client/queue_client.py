@@ -472,7 +472,8 @@ class QueueClient(Administration, AsyncOnly):
         if self._stop.is_set:
             log.warning("not consuming from %s, because stop_consuming() has been called", queue)
         session, timeout_s = self._current_session(), check_timeout_s or self._timeout_s
-        idle = None if idle_s is None else IdleCheck(session, queue, idle_s, timeout_s)
+        group = session.connection.group
+        idle = None if idle_s is None else IdleCheck(group, queue, idle_s, timeout_s)
         subscription = Subscription(
             session,
             queue,

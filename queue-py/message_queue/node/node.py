@@ -66,6 +66,7 @@ from message_queue.node.lifecycle.recovery import (
 )
 from message_queue.node.lifecycle.repair import OpenDirectory
 from message_queue.node.pacing.page_turns import PUTS_PER_TAKEOVER_TURN, PageTurns
+from message_queue.node.pacing.peer_reads import PeerReader
 from message_queue.node.pacing.spare_buffer import SpareBuffer
 from message_queue.node.pacing.sync_gathering import SyncGatherer
 from message_queue.node.pacing.tick_schedule import IDLE_TICK_MS, TickSchedule
@@ -73,7 +74,6 @@ from message_queue.node.partition.batching import Proposer
 from message_queue.node.partition.lease_sharing import LeaseSharing
 from message_queue.node.partition.memory_budget import MemoryBudget
 from message_queue.node.partition.partition_leader import PartitionLeader, reply_when_done
-from message_queue.node.partition.peer_reads import PeerReader
 from message_queue.node.partition.reclaiming import Reclaimer
 from message_queue.node.partition.takeover import Takeover, choose_tag
 from message_queue.node.ring.bootstrap import RingAssignment

@@ -1,7 +1,7 @@
-"""Durable storage: the segmented log, its index, snapshots, recovery and compaction.
+"""Durable storage: the segmented log, snapshots, recovery and compaction.
 
 All partitions share one log, because 64 files would need 64 syncs. Only leaders keep bodies in
-memory, and every read from disk verifies a checksum.
+memory, and every read from disk verifies a checksum. `core/delivery/index.py` locates each put.
 
 Read the modules in this order:
 
@@ -10,7 +10,6 @@ store.py        the interface to the node
 records.py      encoding a record
 segments.py     the format of the log's files
 log.py          appending and syncing
-index.py        locating each put
 recovery.py     replaying the log at a start
 snapshot.py     shortening that replay
 compaction.py   reclaiming the space of dead records

@@ -28,13 +28,13 @@ from typing import Any, Final
 import aiofiles
 from aiofiles.os import wrap
 
+from message_queue.core.delivery.index import BLOCK_BITS, FRAME_BYTES, Index
 from message_queue.core.ids import unpack_lsn
 from message_queue.core.messages import ClockRecord, Copy, LogRecord
 from message_queue.core.replication import PartitionState
 from message_queue.core.sequence_sets import Spans, join_spans
 from message_queue.storage import segments
 from message_queue.storage.disk_space import WriteBlockReason
-from message_queue.storage.index import BLOCK_BITS, FRAME_BYTES, Index
 from message_queue.storage.log import SegmentLog
 from message_queue.storage.records import Moved, RecordPuts, UnreadableRecordError, decode
 from message_queue.storage.segments import move_to_quarantine, segment_of, segment_path

@@ -27,6 +27,7 @@ from dataclasses import dataclass, field
 from pathlib import Path
 from zlib import crc32
 
+from message_queue.core.delivery.index import BLOCK_BITS, Index
 from message_queue.core.ids import pack_lsn, unpack_lsn
 from message_queue.core.messages import (
     RING_PARTITION,
@@ -43,7 +44,6 @@ from message_queue.core.placement.ring import PARTITIONS
 from message_queue.core.replication import PartitionState
 from message_queue.core.sequence_sets import SequenceSet, Span, Spans, join_spans, runs_in
 from message_queue.storage import extent, legacy, segments, snapshot
-from message_queue.storage.index import BLOCK_BITS, Index
 from message_queue.storage.records import (
     Moved,
     UnreadableRecordError,

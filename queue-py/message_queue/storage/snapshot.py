@@ -28,12 +28,12 @@ from typing import Final
 import msgspec
 from msgspec import Struct
 
+from message_queue.core.delivery.index import BLOCK_BITS, BLOCK_SIZE, Block, Index
 from message_queue.core.ids import pack_lsn, unpack_lsn
 from message_queue.core.messages import CheckpointRecord, ClockRecord, PartitionId
 from message_queue.core.replication import PartitionState
 from message_queue.core.sequence_sets import Count, well_formed, well_formed_chunks
 from message_queue.storage import segments
-from message_queue.storage.index import BLOCK_BITS, BLOCK_SIZE, Block, Index
 from message_queue.storage.segments import SegmentEnd, encode_frame, frame_at
 from message_queue.vendor.nodekit.lifecycle.disk.errors import indicates_damage
 

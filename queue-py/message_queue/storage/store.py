@@ -20,6 +20,7 @@ from msgspec.structs import replace
 
 from message_queue.clock import monotonic_ms, wall_ms
 from message_queue.core.delivery.backlog import INDEX_ROW_BYTES
+from message_queue.core.delivery.index import IndexView
 from message_queue.core.ids import SEQ_BITS, pack_lsn, unpack_lsn
 from message_queue.core.messages import (
     AppendRecord,
@@ -37,7 +38,6 @@ from message_queue.core.messages import (
 from message_queue.core.replication import PartitionState
 from message_queue.core.sequence_sets import Spans
 from message_queue.storage.compaction import Compactor
-from message_queue.storage.index import PartitionIndexView
 from message_queue.storage.integrity.scan import scan_periodically
 from message_queue.storage.log import Fsync, SegmentLog, WrittenRecord
 from message_queue.storage.records import (
@@ -310,9 +310,9 @@ class Store:
         """Remove puts that are no longer needed from the index."""
         self._index.drop_spans(partition, spans)
 
-    def index_view(self, partition: int) -> PartitionIndexView:
+    def index_view(self, partition: int) -> IndexView:
         """Return a view of the index for one partition."""
-        return PartitionIndexView(self._index, partition)
+        return IndexView(self._index, partition)
 
     # Bodies
 

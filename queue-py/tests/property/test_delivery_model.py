@@ -9,8 +9,8 @@ from hypothesis import HealthCheck, Phase, settings
 from hypothesis import strategies as st
 from hypothesis.stateful import RuleBasedStateMachine, invariant, precondition, rule
 
-from message_queue.core.delivery.backlog import IndexEntry
 from message_queue.core.delivery.in_flight import ReceiptSpans, receipts_of
+from message_queue.core.delivery.index import IndexEntry
 from message_queue.core.delivery.message import (
     MessageMeta,
     Receipt,

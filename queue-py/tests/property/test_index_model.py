@@ -13,6 +13,13 @@ from hypothesis import strategies as st
 from hypothesis.stateful import RuleBasedStateMachine, invariant, rule
 
 from message_queue.core.delivery.backlog import Backlog, PurgedBacklog
+from message_queue.core.delivery.index import (
+    BLOCK_BITS,
+    BLOCK_SIZE,
+    FRAME_BYTES,
+    Index,
+    IndexView,
+)
 from message_queue.core.delivery.message import (
     DedupeMark,
     MessageMeta,
@@ -22,13 +29,6 @@ from message_queue.core.delivery.message import (
 )
 from message_queue.core.ids import pack_lsn, unpack_lsn
 from message_queue.core.sequence_sets import SequenceSet
-from message_queue.storage.index import (
-    BLOCK_BITS,
-    BLOCK_SIZE,
-    FRAME_BYTES,
-    Index,
-    PartitionIndexView,
-)
 from message_queue.storage.segments import pack_locator, segment_of
 from message_queue.storage.snapshot import MAGIC, SnapshotEnd, encode, pages, parse
 
@@ -101,7 +101,7 @@ class IndexMachine(RuleBasedStateMachine):
 
     @invariant()
     def matches_model(self) -> None:
-        index, view = self.index, PartitionIndexView(self.index, 7)
+        index, view = self.index, IndexView(self.index, 7)
         assert list(index.lsns(7)) == sorted(self.model)
         assert index.count() == len(self.model)
         live: dict[int, tuple[int, int]] = {}
@@ -129,7 +129,7 @@ class IndexMachine(RuleBasedStateMachine):
         for lsn in self.model:
             held.add(*unpack_lsn(lsn))
         held.add(65, 900)  # This put is held but not indexed.
-        index_view = PartitionIndexView(self.index, 7)
+        index_view = IndexView(self.index, 7)
         seen: dict[int, int] = {}
         unindexed_lsns = []
         for chunk in held.iter_chunks():

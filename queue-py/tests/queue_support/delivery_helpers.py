@@ -2,8 +2,9 @@
 
 from collections.abc import Iterable, Mapping
 
-from message_queue.core.delivery.backlog import Backlog, IndexChunk, WaitingBatches
+from message_queue.core.delivery.backlog import Backlog, WaitingBatches
 from message_queue.core.delivery.in_flight import InFlightBatch, Leased, Timers, batch_entries
+from message_queue.core.delivery.index import IndexChunk
 from message_queue.core.delivery.machine import PartitionMachine
 from message_queue.core.delivery.message import PRIORITIES, MessageEntry, Receipt
 from message_queue.core.delivery.partition_queues import PartitionQueues

@@ -19,11 +19,12 @@ from heapq import heapify, heappop, heappush, merge
 from itertools import accumulate, compress
 from operator import attrgetter
 from sys import maxsize
-from typing import Final, NamedTuple, Protocol
+from typing import Final, NamedTuple
 
 from msgspec import Struct
 
 from message_queue.core.delivery.in_flight import InFlightBatch
+from message_queue.core.delivery.index import IndexEntry, IndexView
 from message_queue.core.delivery.message import (
     PRIORITIES,
     READY,
@@ -55,41 +56,6 @@ INDEX_ROW_BYTES: Final = 40
 _UNKNOWN_ENQUEUED_MS: Final = 1 << 62
 """The enqueue time of an unreadable message. It is far in the future, so no retention applies."""
 _first = attrgetter("first")
-
-
-# The view of the storage index
-
-
-class IndexEntry(NamedTuple):
-    """The indexed fields of a stored plain message, available without a disk read."""
-
-    queue: str
-    priority: int
-    body_bytes: int
-    enqueued_ms: int
-
-
-class IndexView(Protocol):
-    """Read access to the storage index for one partition."""
-
-    def index_entry(self, lsn: int) -> IndexEntry | None:
-        """Return the index entry of a stored plain message, or None for any other LSN."""
-
-    def sizes(self, first: int, count: int) -> array[int]:
-        """Return the body sizes of consecutive messages in one chunk, with 0 for unknown ones."""
-
-
-class IndexChunk(NamedTuple):
-    """The stored records (puts) in one chunk of LSNs, as a new leader reads them from the index."""
-
-    base: int
-    """The chunk's first LSN."""
-    plain: Sequence[tuple[str, int, int, int]]
-    """Plain messages, grouped as (queue, priority, bits, total body bytes)."""
-    others: Sequence[tuple[int, bytes, int]]
-    """Other puts, each as (LSN, meta without the pass-through fields, body bytes)."""
-    missing: int
-    """The bits of the LSNs that are held but missing from the index."""
 
 
 # The ready list

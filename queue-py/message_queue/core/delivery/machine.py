@@ -26,11 +26,12 @@ import msgspec
 from msgspec.structs import replace
 
 from message_queue.core.delivery.acks import AckHandler
-from message_queue.core.delivery.backlog import INDEX_ROW_BYTES, IndexChunk, IndexView
+from message_queue.core.delivery.backlog import INDEX_ROW_BYTES
 from message_queue.core.delivery.dedupe import DedupeWindow, count_new, dedupe_key
 from message_queue.core.delivery.drops import Drop, DropReason
 from message_queue.core.delivery.epoch_tags import TAG_PREFIX, EpochTags
 from message_queue.core.delivery.in_flight import Grant
+from message_queue.core.delivery.index import IndexChunk, IndexView
 from message_queue.core.delivery.lifetimes import check_delays
 from message_queue.core.delivery.message import (
     DEDUPE_WINDOW_MS,

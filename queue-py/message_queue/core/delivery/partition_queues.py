@@ -22,9 +22,9 @@ delivered while the outcome of its ack is unknown.
 from collections import deque
 from collections.abc import Iterable, Sequence
 
-from message_queue.core.delivery.backlog import IndexView
 from message_queue.core.delivery.dispatcher import Dispatcher
 from message_queue.core.delivery.in_flight import Grant, InFlightBatch
+from message_queue.core.delivery.index import IndexView
 from message_queue.core.delivery.leasing import Leases
 from message_queue.core.delivery.message import (
     BEHIND,

@@ -11,7 +11,7 @@ from collections.abc import Collection, Iterable, Iterator
 from itertools import islice
 from operator import attrgetter, itemgetter
 
-from message_queue.core.delivery.backlog import SLOT_BYTES, IndexView, WaitingBatches
+from message_queue.core.delivery.backlog import SLOT_BYTES, WaitingBatches
 from message_queue.core.delivery.in_flight import (
     IN_FLIGHT_BYTES,
     InFlightBatch,
@@ -20,6 +20,7 @@ from message_queue.core.delivery.in_flight import (
     Timers,
     batch_entries,
 )
+from message_queue.core.delivery.index import IndexView
 from message_queue.core.delivery.message import (
     BEHIND,
     DELAYED,

@@ -6,7 +6,7 @@ and converts the message to an entry at that time.
 
 from collections import deque
 
-from message_queue.core.delivery.backlog import IndexEntry
+from message_queue.core.delivery.index import IndexEntry
 from message_queue.core.delivery.message import GONE, MessageEntry
 from message_queue.core.delivery.queue_state import QueueState
 from message_queue.core.delivery.queue_table import MIN_ACTIVATED, SLICE_SIZE, QueueTable

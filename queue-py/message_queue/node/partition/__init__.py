@@ -1,4 +1,4 @@
-"""The work of a node for one partition, most of which only the leader does.
+"""The work of a node for a partition that it leads.
 
 Read the modules in this order:
 
@@ -15,6 +15,5 @@ purging.py            discarding the pending copies of a purged queue
 queue_keeper.py       keeping the queues that subscriptions and redrive policies name
 drop_reporter.py      reporting messages that were dropped without an ack
 export.py             reading pages for a backup
-peer_reads.py         reading pages for a peer that copies the partition
 ```
 """

@@ -8,7 +8,7 @@ any case.
 
 import logging
 
-from message_queue.core.delivery.backlog import IndexChunk
+from message_queue.core.delivery.index import IndexChunk
 from message_queue.core.delivery.machine import PartitionMachine
 from message_queue.core.ids import TAG_BITS, unpack_lsn
 from message_queue.core.placement.ring import stable_hash

@@ -10,8 +10,8 @@ from array import array
 
 import msgspec
 
-from message_queue.core.delivery.backlog import IndexEntry
 from message_queue.core.delivery.in_flight import InFlightBatch
+from message_queue.core.delivery.index import IndexEntry
 from message_queue.core.delivery.machine import PartitionMachine
 from message_queue.core.delivery.message import MessageMeta, decode_meta
 from message_queue.core.delivery.partition_queues import PartitionQueues

@@ -14,8 +14,9 @@ from pathlib import Path
 
 import pytest
 
-from message_queue.core.delivery.backlog import IndexEntry, WaitingBatches
+from message_queue.core.delivery.backlog import WaitingBatches
 from message_queue.core.delivery.in_flight import InFlightBatch, Leased
+from message_queue.core.delivery.index import IndexEntry
 from message_queue.core.delivery.message import MessageMeta, Receipt, Settings, Verdict
 from message_queue.core.delivery.partition_queues import PartitionQueues
 from message_queue.core.delivery.queue_table import MAX_IDLE_QUEUES

@@ -5,9 +5,9 @@ The tests use partition 7. A span is an inclusive range of records: (epoch, firs
 
 from array import array
 
+from message_queue.core.delivery.index import Index
 from message_queue.core.delivery.message import MessageMeta, encode_meta
 from message_queue.core.ids import pack_lsn
-from message_queue.storage.index import Index
 from message_queue.storage.segments import pack_locator
 
 EPOCH = 1025

@@ -12,10 +12,10 @@ A put that is not a plain message (it has a group, delay or TTL, or is a dedupe 
 "extra": its reduced meta, kept in a dict. Headers and bodies are read from the segment on demand.
 
 A put's location is a locator, which packs its frame's segment, offset and length into one integer
-(see `segments.pack_locator`).
+(see `pack_locator` in `storage/segments.py`).
 
 The index also counts the live bytes of each segment, which determines when compaction rewrites or
-deletes it.
+deletes it. The store maintains the index, and a partition's leader reads it through `IndexView`.
 """
 
 import struct
@@ -24,11 +24,10 @@ from bisect import bisect_left, bisect_right
 from collections import Counter
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from itertools import repeat
-from typing import Final
+from typing import Final, NamedTuple
 
 from msgspec import Struct
 
-from message_queue.core.delivery.backlog import IndexChunk, IndexEntry
 from message_queue.core.delivery.message import PRIORITY_BITS, PlainMeta, reduce_meta
 from message_queue.core.ids import SEQ_BITS, pack_lsn
 from message_queue.core.sequence_sets import Spans
@@ -468,7 +467,29 @@ def _count_values(column: array[int]) -> Iterable[tuple[int, int]]:
     return Counter(column).items()
 
 
-class PartitionIndexView:
+class IndexEntry(NamedTuple):
+    """The indexed fields of a stored plain message, available without a disk read."""
+
+    queue: str
+    priority: int
+    body_bytes: int
+    enqueued_ms: int
+
+
+class IndexChunk(NamedTuple):
+    """The stored records (puts) in one chunk of LSNs, as a new leader reads them from the index."""
+
+    base: int
+    """The chunk's first LSN."""
+    plain: Sequence[tuple[str, int, int, int]]
+    """Plain messages, grouped as (queue, priority, bits, total body bytes)."""
+    others: Sequence[tuple[int, bytes, int]]
+    """Other puts, each as (LSN, meta without the pass-through fields, body bytes)."""
+    missing: int
+    """The bits of the LSNs that are held but missing from the index."""
+
+
+class IndexView:
     """The index of one partition. It implements `core.delivery.backlog.IndexView`."""
 
     def __init__(self, index: Index, partition: int) -> None:
