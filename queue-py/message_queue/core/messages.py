@@ -470,14 +470,6 @@ PeerMessage = (
 )
 
 
-class Frame(Struct, frozen=True, array_like=True):
-    """A batch of messages with the sender's identity, for use in simulated networks."""
-
-    sender: Position
-    incarnation: Count  # Messages from an earlier incarnation of the sender are ignored.
-    messages: tuple[PeerMessage, ...]
-
-
 # Log records
 
 

@@ -10,13 +10,12 @@ Python set would take 60 bytes per LSN.
 
 from bisect import bisect_right
 from collections.abc import Iterable, Iterator
-from itertools import islice
 from operator import itemgetter
 from typing import Annotated
 
 from msgspec import Meta
 
-from message_queue.core.ids import unpack_lsn
+from message_queue.core.ids import pack_lsn, unpack_lsn
 
 type Count = Annotated[int, Meta(ge=0, le=2**53)]
 type Span = tuple[Count, Count, Count]
@@ -60,9 +59,6 @@ class SequenceSet:
     def __len__(self) -> int:
         return self._count
 
-    def __bool__(self) -> bool:
-        return self._count > 0
-
     def __eq__(self, other: object) -> bool:
         return isinstance(other, SequenceSet) and self._epochs == other._epochs
 
@@ -95,9 +91,7 @@ class SequenceSet:
 
     def add(self, epoch: int, seq: int) -> bool:
         """Add an LSN. Return True if it was not in the set."""
-        chunks = self._epochs.get(epoch)
-        if chunks is None:
-            chunks = self._epochs[epoch] = {}
+        chunks = self._epochs.setdefault(epoch, {})
         number = seq >> 10
         bits = chunks.get(number, 0)
         bit = 1 << (seq & 1023)
@@ -195,16 +189,14 @@ class SequenceSet:
     def runs(self) -> Iterator[Span]:
         """Yield the maximal spans of consecutive LSNs in ascending order."""
         pending: Span | None = None
-        for epoch in sorted(self._epochs):
-            chunks = self._epochs[epoch]
-            for number in sorted(chunks):
-                for run in runs_in(epoch, number << 10, chunks[number]):
-                    if pending is not None and pending[0] == epoch and pending[2] + 1 == run[1]:
-                        pending = (epoch, pending[1], run[2])
-                        continue
-                    if pending is not None:
-                        yield pending
-                    pending = run
+        for epoch, number, bits in self.iter_chunks():
+            for run in runs_in(epoch, number << 10, bits):
+                if pending is not None and pending[0] == epoch and pending[2] + 1 == run[1]:
+                    pending = (epoch, pending[1], run[2])
+                    continue
+                if pending is not None:
+                    yield pending
+                pending = run
         if pending is not None:
             yield pending
 
@@ -212,9 +204,12 @@ class SequenceSet:
         """Return the set in the `Spans` wire format."""
         return tuple(self.runs())
 
-    def first(self, limit: int) -> list[tuple[int, int]]:
-        """Return up to `limit` of the smallest LSNs. O(chunks + limit)."""
-        return list(islice(self.lsns(), limit))
+    def first(self) -> int:
+        """Return the smallest LSN, packed. The set must not be empty. O(chunks)."""
+        epoch = min(self._epochs)
+        number = min(self._epochs[epoch])
+        bits = self._epochs[epoch][number]
+        return pack_lsn(epoch, (number << 10) + (bits & -bits).bit_length() - 1)
 
     def after(self, epoch: int, seq: int, limit: int) -> list[Span]:
         """Return up to `limit` of the LSNs that follow (epoch, seq), as sorted spans. O(chunks)."""
@@ -281,8 +276,7 @@ class SequenceSet:
         """Return the set in the `Chunks` wire format, which stays small despite holes."""
         return tuple(
             (epoch, number, bits.to_bytes((bits.bit_length() + 7) >> 3, "little"))
-            for epoch in sorted(self._epochs)
-            for number, bits in sorted(self._epochs[epoch].items())
+            for epoch, number, bits in self.iter_chunks()
         )
 
     @classmethod
@@ -294,16 +288,6 @@ class SequenceSet:
             lsns._epochs.setdefault(epoch, {})[number] = bits
             lsns._count += bits.bit_count()
         return lsns
-
-    def lsns(self) -> Iterator[tuple[int, int]]:
-        """Yield every LSN as (epoch, seq) in ascending order."""
-        # Unlike `runs`, this reads no chunk ahead, which keeps `first` fast for a long run.
-        for epoch in sorted(self._epochs):
-            chunks = self._epochs[epoch]
-            for number in sorted(chunks):
-                for _, first, last in runs_in(epoch, number << 10, chunks[number]):
-                    for seq in range(first, last + 1):
-                        yield epoch, seq
 
     def copy(self) -> SequenceSet:
         """Return an independent copy."""
@@ -355,14 +339,6 @@ class Intervals:
         self._epochs: dict[int, list[list[int]]] = {}
         for epoch, first, last in spans:
             self.add(epoch, first, last)
-
-    def __eq__(self, other: object) -> bool:
-        return isinstance(other, Intervals) and self.spans() == other.spans()
-
-    __hash__ = None  # type: ignore[assignment]  # mutable
-
-    def __repr__(self) -> str:
-        return f"Intervals({self.spans()!r})"
 
     def has(self, epoch: int, seq: int) -> bool:
         """Return whether the set contains an LSN."""
@@ -459,11 +435,6 @@ class Intervals:
         """Return the largest n for which the set contains all of 1 to n, or 0."""
         runs = self._epochs.get(epoch)
         return runs[0][1] if runs and runs[0][0] == 1 else 0
-
-    def last(self, epoch: int) -> int:
-        """Return the highest sequence number of an epoch, or 0."""
-        runs = self._epochs.get(epoch)
-        return runs[-1][1] if runs else 0
 
 
 def runs_in(epoch: int, base: int, bits: int) -> Iterator[Span]:

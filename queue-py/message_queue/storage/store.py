@@ -324,9 +324,8 @@ class Store:
         LSNs that are not indexed appear in neither list. Raise OSError if the disk cannot be read.
         """
         lsns_by_locator: dict[int, list[tuple[int, int]]] = {}
-        locators = self._index.locators(partition, [pack_lsn(*lsn) for lsn in lsns])
-        for lsn, locator in zip(lsns, locators, strict=True):
-            if locator:
+        for lsn in lsns:
+            if (locator := self._index.locator(partition, pack_lsn(*lsn))) is not None:
                 lsns_by_locator.setdefault(locator, []).append(lsn)
         frames = {locator: self._frames.get(locator) for locator in lsns_by_locator}
         frames |= await self._read_frames(

@@ -22,8 +22,10 @@ from message_queue.core.delivery.message import (
 from message_queue.core.delivery.partition_queues import PartitionQueues
 from message_queue.core.delivery.proposals import merge_lsn_spans
 from message_queue.core.ids import pack_lsn
+from message_queue.core.operations import Consume
 from queue_support.delivery_helpers import backlog_lsns, flatten_entries
 from queue_support.delivery_invariants import check
+from queue_support.lsn_sets import list_lsns
 
 pytestmark = pytest.mark.full
 
@@ -225,7 +227,9 @@ class DeliveryMachine(RuleBasedStateMachine):
             message.state, message.due = "leased", self.now + visibility
             message.attempt, message.deliveries = message.attempt + 1, message.deliveries + 1
             expected.append(message.lsn)
-        batches = self.queues.dispatcher.take(queue, limit, visibility, self.now)
+        batches = self.queues.dispatcher.take(
+            Consume(queue, limit, visibility_ms=visibility), self.now
+        )
         entries = flatten_entries(batches)
         assert [entry.lsn for entry in entries] == expected
         attempts = {message.lsn: message.attempt for message in self.model.messages}
@@ -356,7 +360,7 @@ class DeliveryMachine(RuleBasedStateMachine):
 
     def check_settle(self, first: int, last: int, receipt: Receipt | None) -> None:
         next_lsn = first
-        text = str(receipt) if receipt is not None else None
+        text = f"{receipt.epoch}.{receipt.attempt}" if receipt is not None else None
         for low, high, verdict in self.queues.leases.settle_span(first, last, text):
             assert low == next_lsn <= high
             next_lsn = high + 1
@@ -479,7 +483,7 @@ class DeliveryMachine(RuleBasedStateMachine):
         spans, purged_backlog, _ = self.queues.purges.take_slice(queue, self.next_lsn, 1 << 30)
         lsns = [lsn for first, last in spans for lsn in range(first, last + 1)]
         backlog = (
-            [pack_lsn(*lsn) for lsn in purged_backlog.all().lsns()]
+            [pack_lsn(*lsn) for lsn in list_lsns(purged_backlog.all())]
             if purged_backlog is not None
             else []
         )

@@ -121,7 +121,7 @@ class IndexMachine(RuleBasedStateMachine):
             for _, stored_meta, _ in self.model.values()
             if isinstance(reduced := reduce_meta(stored_meta), PlainMeta)
         }
-        assert len(index.names) == len(queue_names), "unused queue names must be freed"
+        assert len(index.names._numbers) == len(queue_names), "unused queue names must be freed"
 
     @invariant()
     def chunks_describe_every_put_once(self) -> None:
@@ -211,4 +211,5 @@ def test_backlog_is_ordered_by_priority_and_lsn(
             lsns = sorted(
                 model_lsn for negated_priority, model_lsn in model if negated_priority == -priority
             )
-            assert backlog.first(priority, 3) == lsns[:3]
+            spans = backlog.after(priority, 0, 3)
+            assert [lsn for first, last in spans for lsn in range(first, last + 1)] == lsns[:3]

@@ -59,7 +59,7 @@ def test_run_equals_its_puts_in_any_order_and_with_duplicates(data: st.DataObjec
     received = data.draw(st.lists(st.sampled_from(history), max_size=20))
     from_runs, from_puts = apply_all(received), apply_all(list(expand_runs(received)))
     assert from_runs.held == from_puts.held
-    assert from_runs.context == from_puts.context
+    assert from_runs.context.spans() == from_puts.context.spans()
     assert sum(map(seq_count, history)) == len(list(expand_runs(history)))
 
 

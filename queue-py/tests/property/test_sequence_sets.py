@@ -17,6 +17,7 @@ from message_queue.core.sequence_sets import (
     well_formed,
     well_formed_chunks,
 )
+from queue_support.lsn_sets import list_lsns
 
 pytestmark = pytest.mark.full
 
@@ -42,19 +43,19 @@ def test_sequence_set_matches_python_set(added: list, removed: list, other: list
         assert as_set(lsns.remove_range(*span)) == model & as_set([span])
         model -= as_set([span])
     assert len(lsns) == len(model)
-    assert set(lsns.lsns()) == model
+    assert set(list_lsns(lsns)) == model
     assert well_formed(lsns.spans())
     assert as_set(lsns.difference(SequenceSet(other)).spans()) == model - as_set(other)
     for span in other:
         assert as_set(lsns.within(span)) == model & as_set([span])
         assert as_set(lsns.outside((span,))) == as_set([span]) - model
-    assert set(lsns.intersection(SequenceSet(other)).lsns()) == model & as_set(other)
+    assert set(list_lsns(lsns.intersection(SequenceSet(other)))) == model & as_set(other)
     assert well_formed_chunks(lsns.chunks())
     assert SequenceSet.from_chunks(lsns.chunks()) == lsns
     assert len(SequenceSet.from_chunks(lsns.chunks())) == len(lsns)
     union = lsns.copy()
     union.update(SequenceSet(other))
-    assert set(union.lsns()) == model | as_set(other)
+    assert set(list_lsns(union)) == model | as_set(other)
     assert len(union) == len(model | as_set(other))
 
 
@@ -122,7 +123,7 @@ def test_merge_equals_applying_all_received_entries(data: st.DataObject) -> None
     merged = merge_records(replicas)
     expected = apply_all([entry for entry in history if entry.seq in received_seqs])
     assert merged.held == expected.held
-    assert merged.context == expected.context
+    assert merged.context.spans() == expected.context.spans()
     assert merged.settings == expected.settings
 
 

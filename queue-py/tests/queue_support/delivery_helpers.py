@@ -39,7 +39,8 @@ def restore(
 
 def backlog_lsns(backlog: Backlog) -> list[int]:
     """Return the LSN of every waiting message."""
-    return [lsn for priority in range(PRIORITIES) for lsn in backlog.first(priority, backlog.count)]
+    spans = [span for level in range(PRIORITIES) for span in backlog.after(level, 0, backlog.count)]
+    return [lsn for first, last in spans for lsn in range(first, last + 1)]
 
 
 def cached_lsns(batches: WaitingBatches) -> list[int]:

@@ -9,6 +9,7 @@ from message_queue.core.delivery.shared_leases import SharedLeases, decode_lease
 from message_queue.core.ids import pack_lsn
 from message_queue.core.sequence_sets import CHUNK_BITS
 from queue_support.delivery_helpers import all_timers, backlog_lsns, cached_lsns
+from queue_support.lsn_sets import list_lsns
 
 
 def check(queues: PartitionQueues) -> None:
@@ -60,7 +61,7 @@ def check(queues: PartitionQueues) -> None:
         in_batches |= lsns
     assert len(in_batches) == table.in_flight.messages
     assert table.in_flight.count == sum(1 for _ in table.in_flight)
-    all_waiting = {pack_lsn(*lsn) for lsn in queues.purges.uncommitted.lsns()}
+    all_waiting = {pack_lsn(*lsn) for lsn in list_lsns(queues.purges.uncommitted)}
     for queue in table.by_name.values():
         waiting = set(backlog_lsns(queue.backlog))
         assert not waiting & (set(table.entries) | in_batches), (

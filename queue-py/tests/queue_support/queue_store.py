@@ -20,6 +20,7 @@ from message_queue.core.sequence_sets import Spans
 from message_queue.storage.log import Fsync
 from message_queue.storage.recovery import RecoveryResult, prepare_log, read_log
 from message_queue.storage.store import Store
+from queue_support.lsn_sets import list_lsns
 from testkit.cluster import until
 
 EPOCH = 65
@@ -74,7 +75,7 @@ class StoreHarness:
     async def bodies(self, partition: int) -> dict[int, bytes]:
         """Read the bodies of a partition's held puts, by sequence number."""
         state = self.store.states[partition]
-        lsns = list(state.held.lsns())
+        lsns = list_lsns(state.held)
         found, damaged = await self.store.read(partition, lsns)
         assert not damaged
         assert len(found) == len(lsns)

@@ -54,6 +54,7 @@ from message_queue.node.topics.publishing import MatchScheduler
 from message_queue.storage.log import Fsync
 from message_queue.storage.recovery import read_log
 from message_queue.storage.store import Store
+from queue_support.lsn_sets import highest_seq
 from testkit.cluster import waiting
 
 
@@ -196,7 +197,7 @@ class SoloNode:
         if leader.ended:
             return
         state = self.store.states[leader.partition]
-        first = state.records.context.last(leader.machine.epoch) + 1
+        first = highest_seq(state.records.context, leader.machine.epoch) + 1
         entries = to_log_entries(drafts, first)
         if entries:
             record = AppendRecord(leader.partition, leader.machine.epoch, entries)

@@ -10,7 +10,6 @@ from message_queue.core.messages import (
     Append,
     AppendReply,
     Copies,
-    Frame,
     Heartbeat,
     HeartbeatReply,
     PeerMessage,
@@ -24,6 +23,7 @@ from message_queue.core.messages import (
 )
 from message_queue.core.replication import Effects, PartitionState
 from message_queue.core.sequence_sets import SequenceSet
+from queue_support.peer_frame import Frame
 from queue_support.scenarios.cluster import PARTITION, replay
 from queue_support.scenarios.steps import Steps, node_name
 from testkit.sim.loading import load

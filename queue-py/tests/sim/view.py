@@ -5,13 +5,13 @@ from typing import Any
 from message_queue.core.messages import (
     RING_PARTITION,
     Append,
-    Frame,
     Heartbeat,
     HeartbeatReply,
     PeerMessage,
     Pull,
 )
 from message_queue.core.replication import Replicator
+from queue_support.peer_frame import Frame
 from testkit.visualize import Box, Message, Row, format_fields
 
 LEGEND = (

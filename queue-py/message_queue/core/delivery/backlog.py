@@ -13,7 +13,7 @@ gets an entry or becomes part of an in-flight batch.
 
 from array import array
 from bisect import bisect_right, insort
-from collections import deque
+from collections import defaultdict, deque
 from collections.abc import Iterator, Sequence
 from heapq import heapify, heappop, heappush, merge
 from itertools import accumulate, compress
@@ -26,7 +26,6 @@ from msgspec import Struct
 from message_queue.core.delivery.in_flight import InFlightBatch
 from message_queue.core.delivery.index import IndexEntry, IndexView
 from message_queue.core.delivery.message import (
-    PRIORITIES,
     READY,
     MessageEntry,
     MessageMeta,
@@ -69,15 +68,16 @@ class ReadyList:
     lazy: an entry counts as listed only while its state is READY.
     """
 
-    __slots__ = ("_fresh", "_levels", "_returned")
+    __slots__ = ("_fresh", "_returned")
 
     def __init__(self) -> None:
-        self._fresh: list[deque[MessageEntry] | None] = [None] * PRIORITIES
-        """For each priority, the entries that arrived in LSN order, or None if not yet needed."""
-        self._returned: list[list[tuple[int, MessageEntry]] | None] = [None] * PRIORITIES
-        """For each priority, a heap of the other entries by LSN, or None if not yet needed."""
-        self._levels = 0
-        """A bitmap in which bit p is set when priority p may have messages."""
+        self._fresh: defaultdict[int, deque[MessageEntry]] = defaultdict(deque)
+        """For each priority, the entries that arrived in LSN order.
+
+        Every priority that may have messages is a key.
+        """
+        self._returned: defaultdict[int, list[tuple[int, MessageEntry]]] = defaultdict(list)
+        """For each priority, a heap of the other entries by LSN."""
 
     def push(self, entry: MessageEntry) -> None:
         """Add a READY entry.
@@ -87,23 +87,17 @@ class ReadyList:
         """
         level = entry.priority
         fresh = self._fresh[level]
-        if fresh is None:
-            fresh = self._fresh[level] = deque()
         if not fresh or fresh[-1].lsn < entry.lsn:
             fresh.append(entry)
         else:
-            returned = self._returned[level]
-            if returned is None:
-                returned = self._returned[level] = []
             # Entries define no ordering. None is needed, because equal LSNs mean the same entry.
-            heappush(returned, (entry.lsn, entry))
-        self._levels |= 1 << level
+            heappush(self._returned[level], (entry.lsn, entry))
 
     def peek(self) -> MessageEntry | None:
         """Return the next entry without removing it."""
-        while self._levels:
-            level = self._levels.bit_length() - 1
-            fresh, returned = self._fresh[level], self._returned[level]
+        while self._fresh:
+            level = max(self._fresh)
+            fresh, returned = self._fresh[level], self._returned.get(level)
             while fresh and fresh[0].state is not READY:
                 fresh.popleft()
             while returned and returned[0][1].state is not READY:
@@ -112,24 +106,24 @@ class ReadyList:
                 return fresh[0]
             if returned:
                 return returned[0][1]
-            self._levels ^= 1 << level
-            self._fresh[level] = self._returned[level] = None
+            del self._fresh[level]
+            self._returned.pop(level, None)
         return None
 
     def heads(self, live: int) -> Iterator[MessageEntry]:
         """Yield the first new and the first returned entry of each priority. Amortized O(1)."""
         self.trim(live)
-        for level in range(self._levels.bit_length()):
-            if fresh := self._fresh[level]:
+        for level, fresh in self._fresh.items():
+            if fresh:
                 yield fresh[0]
-            if returned := self._returned[level]:
+            if returned := self._returned.get(level):
                 yield returned[0][1]
 
     def browse(self, limit: int) -> list[MessageEntry]:
         """Return up to `limit` entries in delivery order without removing them."""
         entries: dict[int, MessageEntry] = {}
-        for level in range(PRIORITIES - 1, -1, -1):
-            fresh, returned = self._fresh[level] or (), _in_order(self._returned[level] or [])
+        for level in sorted(self._fresh, reverse=True):
+            fresh, returned = self._fresh[level], _in_order(self._returned.get(level, []))
             for _, entry in merge(((candidate.lsn, candidate) for candidate in fresh), returned):
                 if len(entries) >= limit:
                     return list(entries.values())
@@ -143,13 +137,13 @@ class ReadyList:
         Stale entries at the front are always discarded. The rest are discarded once they clearly
         outnumber `live`, the number of entries that may still be in use.
         """
-        for level in range(self._levels.bit_length()):
-            fresh, returned = self._fresh[level], self._returned[level]
+        for level, fresh in self._fresh.items():
+            returned = self._returned.get(level)
             while fresh and fresh[0].state is not READY:
                 fresh.popleft()
             while returned and returned[0][1].state is not READY:
                 heappop(returned)
-            if fresh is not None and len(fresh) > 2 * live + 64:
+            if len(fresh) > 2 * live + 64:
                 self._fresh[level] = deque(entry for entry in fresh if entry.state is READY)
             if returned is not None and len(returned) > 2 * live + 64:
                 remaining = [item for item in returned if item[1].state is READY]
@@ -197,8 +191,8 @@ class Backlog:
     __slots__ = ("_head", "_levels", "bytes", "count", "purging", "purging_bytes")
 
     def __init__(self) -> None:
-        self._levels: list[SequenceSet | None] = [None] * PRIORITIES
-        """For each priority, the LSNs of the waiting messages, or None if not yet needed."""
+        self._levels: defaultdict[int, SequenceSet] = defaultdict(SequenceSet)
+        """The LSNs of the waiting messages, for each priority that has any."""
         self._head: tuple[int, int] | None = None
         """The cached (priority, LSN) of the next message, or None if not computed."""
         self.count = 0
@@ -219,7 +213,7 @@ class Backlog:
         This takes O(1) per thousand messages.
         """
         epoch, seq = unpack_lsn(first)
-        level = self._level(priority)
+        level = self._levels[priority]
         old_size = len(level)
         level.add_range(epoch, seq, seq + messages - 1)
         self.count += len(level) - old_size
@@ -232,18 +226,12 @@ class Backlog:
 
         Bit i of `bits` stands for LSN `base` + i, and `base` is a multiple of the chunk size.
         """
-        level = self._level(priority)
+        level = self._levels[priority]
         old_size = len(level)
         level.add_chunk(base, bits)
         self.count += len(level) - old_size
         self.bytes += body_bytes
         self._head = None
-
-    def _level(self, priority: int) -> SequenceSet:
-        level = self._levels[priority]
-        if level is None:
-            level = self._levels[priority] = SequenceSet()
-        return level
 
     def take_first(self, priority: int, limit: int, below: int | None) -> list[tuple[int, int]]:
         """Remove the first `limit` messages of a priority, stopping before the LSN `below`.
@@ -252,8 +240,6 @@ class Backlog:
         subtract their body sizes from `bytes`.
         """
         level = self._levels[priority]
-        if level is None:
-            return []
         spans = [
             (pack_lsn(epoch, first), pack_lsn(epoch, last))
             for epoch, first, last in level.take_first(limit, unpack_lsn(below) if below else None)
@@ -266,42 +252,35 @@ class Backlog:
 
         The caller must subtract their body sizes from `bytes`.
         """
-        level = self._levels[priority]
-        epoch, low = unpack_lsn(first)
-        if level is None or not level.covers(epoch, low, unpack_lsn(last)[1]):
+        if not self.covers(priority, first, last):
             return False
-        level.remove_range(epoch, low, unpack_lsn(last)[1])
+        self._levels[priority].remove_range(*unpack_lsn(first), unpack_lsn(last)[1])
         self._record_removal(priority, last - first + 1)
         return True
 
     def _record_removal(self, priority: int, messages: int) -> None:
         self.count -= messages
         if not self._levels[priority]:
-            self._levels[priority] = None
+            del self._levels[priority]
         self._head = None
 
     def has(self, lsn: int, priority: int) -> bool:
         """Return whether a message is in the backlog."""
-        level = self._levels[priority]
+        level = self._levels.get(priority)
         return level is not None and level.has(*unpack_lsn(lsn))
 
     def covers(self, priority: int, first: int, last: int) -> bool:
         """Return whether all messages from `first` to `last` are in the backlog."""
-        level = self._levels[priority]
+        level = self._levels.get(priority)
         epoch, low = unpack_lsn(first)
         return level is not None and level.covers(epoch, low, unpack_lsn(last)[1])
-
-    def first(self, priority: int, limit: int = 1) -> list[int]:
-        """Return the first `limit` LSNs of a priority without removing them. O(chunks + limit)."""
-        level = self._levels[priority]
-        return [pack_lsn(*lsn) for lsn in level.first(limit)] if level is not None else []
 
     def after(self, priority: int, lsn: int, limit: int) -> list[tuple[int, int]]:
         """Return up to `limit` messages of a priority that follow `lsn`, without removing them.
 
         They are returned as (first, last) spans, none of which crosses a chunk boundary.
         """
-        level = self._levels[priority]
+        level = self._levels.get(priority)
         if level is None:
             return []
         spans = level.after(*unpack_lsn(lsn), limit)
@@ -310,17 +289,15 @@ class Backlog:
     def head(self) -> tuple[int, int] | None:
         """Return the (priority, LSN) of the next message. The result is cached."""
         if self._head is None and self.count:
-            for priority in range(PRIORITIES - 1, -1, -1):
-                if self._levels[priority] is not None and (first := self.first(priority)):
-                    self._head = priority, first[0]
-                    break
+            priority = max(self._levels)
+            self._head = priority, self._levels[priority].first()
         return self._head
 
     def oldest(self) -> int | None:
         """Return the smallest LSN of any priority. O(1) unless there are several priorities."""
         if (head := self.head()) is None:
             return None
-        lower = [self.first(priority)[0] for priority in range(head[0]) if self._levels[priority]]
+        lower = [level.first() for priority, level in self._levels.items() if priority < head[0]]
         return min([head[1], *lower])
 
     def chunks(self, upto: int) -> Iterator[tuple[int, int, int]]:
@@ -332,14 +309,12 @@ class Backlog:
                 if base <= upto and (selected := bits & mask(0, upto - base)):
                     yield base, priority, selected
 
-        return merge(
-            *[level_chunks(priority, level) for priority, level in enumerate(self._levels) if level]
-        )
+        return merge(*[level_chunks(priority, level) for priority, level in self._levels.items()])
 
     def begin_purge(self, purged: PurgedBacklog) -> None:
         """Stop offering these messages while their removal is being stored."""
         for priority, lsns in purged.levels:
-            self._levels[priority] = self._level(priority).difference(lsns)
+            self._levels[priority] = self._levels[priority].difference(lsns)
             self._record_removal(priority, len(lsns))
         self.bytes -= purged.bytes
         self.purging += purged.messages
@@ -354,7 +329,7 @@ class Backlog:
         """Return messages to the backlog because their removal was rejected."""
         self.finish_purge(purged)
         for priority, lsns in purged.levels:
-            self._level(priority).update(lsns)
+            self._levels[priority].update(lsns)
             self.count += len(lsns)
         self.bytes += purged.bytes
         self._head = None
@@ -446,13 +421,7 @@ class WaitingBatches:
             )
             batch = WaitingBatch(lsn, meta, part, len(part))
             self.bytes += _shared_bytes(meta)
-            block = self._blocks.get(lsn >> CHUNK_BITS)
-            if block is None:
-                self._blocks[lsn >> CHUNK_BITS] = [batch]
-            elif block[-1].first < lsn:
-                block.append(batch)
-            else:
-                insort(block, batch, key=_first)
+            insort(self._blocks.setdefault(lsn >> CHUNK_BITS, []), batch, key=_first)
             offset += len(part)
 
     # Lookups

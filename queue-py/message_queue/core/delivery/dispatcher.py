@@ -21,9 +21,9 @@ from message_queue.core.delivery.message import (
     READY,
     MessageEntry,
 )
-from message_queue.core.delivery.queue_state import Group, QueueState, Waiter
+from message_queue.core.delivery.queue_state import Group, QueueState
 from message_queue.core.delivery.queue_table import SLICE_SIZE, QueueTable
-from message_queue.core.operations import MAX_RESPONSE_BYTES, Consume, Ticket
+from message_queue.core.operations import MAX_RESPONSE_BYTES, Consume
 
 MIN_BATCH_LEASE = 16
 """Requests for at least this many messages lease whole batches from the backlog.
@@ -32,12 +32,12 @@ Smaller requests use entries, which are created at least 64 at a time.
 """
 
 
-def _lease_duration_ms(queue: QueueState, visibility_ms: int | None, prefetch: bool) -> int:
+def _lease_duration_ms(queue: QueueState, op: Consume) -> int:
     """Return the requested length of a lease, or else the queue's default."""
-    if visibility_ms is not None:
-        return visibility_ms
+    if op.visibility_ms is not None:
+        return op.visibility_ms
     default_ms = queue.settings.visibility_ms
-    return max(default_ms, MIN_PREFETCH_LEASE_MS) if prefetch else default_ms
+    return max(default_ms, MIN_PREFETCH_LEASE_MS) if op.prefetch else default_ms
 
 
 class Dispatcher:
@@ -64,26 +64,13 @@ class Dispatcher:
 
     # Leasing
 
-    def take(
-        self,
-        queue_name: str,
-        limit: int,
-        visibility_ms: int | None,
-        now_ms: int,
-        prefetch: bool = False,
-        ticket: Ticket | None = None,
-        whole_groups: bool = False,
-    ) -> list[Leased]:
-        """Lease up to `limit` ready messages without waiting.
-
-        If `visibility_ms` is None, the queue's setting applies. `Consume` describes the other
-        options.
-        """
-        queue = self._table.by_name.get(queue_name)
+    def take(self, op: Consume, now_ms: int) -> list[Leased]:
+        """Lease up to `op.limit` ready messages without waiting."""
+        queue = self._table.by_name.get(op.queue)
         if queue is None or queue.waiters:
             # Waiting consumers go first, and would already have received any ready message.
             return []
-        return self._take(queue, limit, visibility_ms, prefetch, ticket, whole_groups, now_ms)
+        return self._take(queue, op, now_ms)
 
     def take_cached(self, op: Consume, now_ms: int) -> MessageEntry | None:
         """Lease the next message if its body is in memory, which is the usual case.
@@ -97,47 +84,32 @@ class Dispatcher:
         entry = self._table.next_entry(queue, 1)
         if entry is None or entry.body is None or entry.spent or queue.is_expired(entry, now_ms):
             return None
-        due_ms = now_ms + _lease_duration_ms(queue, op.visibility_ms, op.prefetch)
-        self._start_delivery(queue, entry, now_ms, due_ms, op.prefetch, op.ticket)
+        due_ms = now_ms + _lease_duration_ms(queue, op)
+        self._start_delivery(queue, entry, now_ms, due_ms, op)
         return entry
 
     def _start_delivery(
-        self,
-        queue: QueueState,
-        entry: MessageEntry,
-        now_ms: int,
-        due_ms: int,
-        prefetch: bool,
-        ticket: Ticket | None,
+        self, queue: QueueState, entry: MessageEntry, now_ms: int, due_ms: int, op: Consume
     ) -> None:
         if entry.attempt > entry.unseen and not entry.first_attempt_ms:
             entry.first_attempt_ms = entry.leased_ms
         entry.epoch = self._table.epoch
         entry.attempt += 1
-        entry.prefetched, entry.ticket, entry.leased_ms = prefetch, ticket, now_ms
+        entry.prefetched, entry.ticket, entry.leased_ms = op.prefetch, op.ticket, now_ms
         entry.extended_ms = 0
         self._table.transition_until(queue, entry, LEASED, due_ms)
 
-    def _take(
-        self,
-        queue: QueueState,
-        limit: int,
-        visibility_ms: int | None,
-        prefetch: bool,
-        ticket: Ticket | None,
-        whole_groups: bool,
-        now_ms: int,
-    ) -> list[Leased]:
+    def _take(self, queue: QueueState, op: Consume, now_ms: int) -> list[Leased]:
         """Lease messages in delivery order, as whole batches where possible."""
-        due_ms = now_ms + _lease_duration_ms(queue, visibility_ms, prefetch)
+        due_ms = now_ms + _lease_duration_ms(queue, op)
         leased: list[Leased] = []
-        remaining, remaining_bytes = 0 if queue.purges else limit, MAX_RESPONSE_BYTES
+        remaining, remaining_bytes = 0 if queue.purges else op.limit, MAX_RESPONSE_BYTES
         while remaining and remaining_bytes > 0:
             if remaining >= MIN_BATCH_LEASE and (
                 batches := self._table.take_batches(queue, remaining, remaining_bytes)
             ):
                 remaining -= self._table.lease_batches(
-                    queue, batches, now_ms, due_ms, prefetch, ticket
+                    queue, batches, now_ms, due_ms, op.prefetch, op.ticket
                 )
                 remaining_bytes -= sum([batch.body_bytes for batch in batches])
                 leased += batches
@@ -152,12 +124,12 @@ class Dispatcher:
                 self._discard(queue, entry, now_ms)
                 continue
             entries = [entry]
-            if whole_groups and entry.group is not None:
+            if op.whole_groups and entry.group is not None:
                 entries += self._take_behind(
                     queue, entry.group, remaining - 1, remaining_bytes - entry.body_bytes, now_ms
                 )
             for entry in entries:
-                self._start_delivery(queue, entry, now_ms, due_ms, prefetch, ticket)
+                self._start_delivery(queue, entry, now_ms, due_ms, op)
                 remaining_bytes -= entry.body_bytes
             leased += entries
             remaining -= len(entries)
@@ -196,19 +168,10 @@ class Dispatcher:
 
     # Long polls
 
-    def wait(
-        self,
-        token: int,
-        queue_name: str,
-        limit: int,
-        visibility_ms: int | None,
-        prefetch: bool = False,
-        ticket: Ticket | None = None,
-        whole_groups: bool = False,
-    ) -> None:
+    def wait(self, token: int, op: Consume) -> None:
         """Register a waiting consumer. At most one `Grant` with its token appears in `grants`."""
-        queue = self._table.get_or_create_queue(queue_name)
-        queue.waiters[token] = Waiter(limit, visibility_ms, prefetch, ticket, whole_groups)
+        queue = self._table.get_or_create_queue(op.queue)
+        queue.waiters[token] = op
         self._queue_by_token[token] = queue
 
     def cancel(self, token: int) -> None:
@@ -227,16 +190,8 @@ class Dispatcher:
     def serve(self, queue: QueueState, now_ms: int) -> None:
         """Lease ready messages to waiting consumers in the order in which they arrived."""
         while queue.waiters and not self.paused:
-            token, waiter = next(iter(queue.waiters.items()))
-            leased = self._take(
-                queue,
-                waiter.limit,
-                waiter.visibility_ms,
-                waiter.prefetch,
-                waiter.ticket,
-                waiter.whole_groups,
-                now_ms,
-            )
+            token, op = next(iter(queue.waiters.items()))
+            leased = self._take(queue, op, now_ms)
             if not leased:
                 return
             del queue.waiters[token], self._queue_by_token[token]

@@ -21,7 +21,7 @@ deletes it. The store maintains the index, and a partition's leader reads it thr
 import struct
 from array import array
 from bisect import bisect_left, bisect_right
-from collections import Counter
+from collections import Counter, defaultdict
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from itertools import repeat
 from typing import Final, NamedTuple
@@ -78,9 +78,6 @@ class QueueNameTable:
 
     def __getitem__(self, number: int) -> str:
         return self._names[number]
-
-    def __len__(self) -> int:
-        return len(self._numbers)
 
 
 class Block:
@@ -169,9 +166,11 @@ class Index:
     """
 
     def __init__(self) -> None:
-        self._partitions: dict[int, dict[int, Block]] = {}
+        self._partitions: defaultdict[int, dict[int, Block]] = defaultdict(
+            lambda: defaultdict(Block)
+        )
         self.names = QueueNameTable()
-        self.live: dict[int, SegmentUsage] = {}
+        self.live: defaultdict[int, SegmentUsage] = defaultdict(SegmentUsage)
         self._count = 0
         self.extra_bytes = 0
         """The total size of all extras."""
@@ -183,12 +182,7 @@ class Index:
 
         This takes O(1) in the usual case, in which the LSN follows all others.
         """
-        blocks = self._partitions.get(partition)
-        if blocks is None:
-            blocks = self._partitions[partition] = {}
-        block = blocks.get(lsn >> BLOCK_BITS)
-        if block is None:
-            block = blocks[lsn >> BLOCK_BITS] = Block()
+        block = self._partitions[partition][lsn >> BLOCK_BITS]
         row = lsn & _ROW_MASK
         reduced_meta = reduce_meta(meta)
         if isinstance(reduced_meta, bytes):
@@ -207,20 +201,15 @@ class Index:
             block.times.append(enqueued_ms)
         else:
             position = bisect_left(rows, row)
-            if rows[position] == row:
+            is_replaced = rows[position] == row
+            if is_replaced:
                 self._clear(block, position, row)
-                block.frames[position] = frame
-                block.lengths[position] = length
-                block.sizes[position] = body_bytes
-                block.kinds[position] = kind
-                block.times[position] = enqueued_ms
-            else:
-                rows.insert(position, row)
-                block.frames.insert(position, frame)
-                block.lengths.insert(position, length)
-                block.sizes.insert(position, body_bytes)
-                block.kinds.insert(position, kind)
-                block.times.insert(position, enqueued_ms)
+            values = row, frame, length, body_bytes, kind, enqueued_ms
+            for column, value in zip(block.columns(), values, strict=True):
+                if is_replaced:
+                    column[position] = value
+                else:
+                    column.insert(position, value)
         stored_bytes = body_bytes + FRAME_BYTES
         if type(reduced_meta) is bytes:
             stored_bytes += len(reduced_meta)
@@ -230,9 +219,7 @@ class Index:
             self.extra_bytes += len(reduced_meta)
         block.live += 1
         self._count += 1
-        usage = self.live.get(locator >> 64)
-        if usage is None:
-            usage = self.live[locator >> 64] = SegmentUsage()
+        usage = self.live[locator >> 64]
         usage.puts += 1
         usage.bytes += stored_bytes
 
@@ -248,15 +235,13 @@ class Index:
             for offset, size in enumerate(sizes):
                 self.put(partition, first + offset, locator, meta, size)
             return
-        blocks = self._partitions.setdefault(partition, {})
+        blocks = self._partitions[partition]
         lsn, end = first, first + len(sizes)
         while lsn < end:
             key, row = lsn >> BLOCK_BITS, lsn & _ROW_MASK
             count = end - lsn if row + end - lsn <= BLOCK_SIZE else BLOCK_SIZE - row
             block_sizes = sizes if count == len(sizes) else sizes[lsn - first : lsn - first + count]
-            block = blocks.get(key)
-            if block is None:
-                block = blocks[key] = Block()
+            block = blocks[key]
             if block.rows and block.rows[-1] >= row:
                 for offset, size in enumerate(block_sizes):
                     self.put(partition, lsn + offset, locator, meta, size)
@@ -267,9 +252,7 @@ class Index:
                 )
                 block.extend(row, count, locator, block_sizes, kind, reduced_meta.enqueued_ms)
                 self._count += count
-                usage = self.live.get(locator >> 64)
-                if usage is None:
-                    usage = self.live[locator >> 64] = SegmentUsage()
+                usage = self.live[locator >> 64]
                 usage.puts += count
                 usage.bytes += sum(block_sizes) + count * FRAME_BYTES
             lsn += count
@@ -281,22 +264,6 @@ class Index:
             return None
         block, position = indexed_row
         return block.frames[position] << 32 | block.lengths[position]
-
-    def locators(self, partition: int, lsns: Sequence[int]) -> list[int]:
-        """Return the locator for each LSN, with 0 for those that are not indexed."""
-        blocks = self._partitions.get(partition, {})
-        locators: list[int] = []
-        key, block = -1, None
-        for lsn in lsns:
-            if lsn >> BLOCK_BITS != key:
-                key = lsn >> BLOCK_BITS
-                block = blocks.get(key)
-            position = block.find(lsn & _ROW_MASK) if block is not None else -1
-            if block is None or position < 0 or not block.lengths[position]:
-                locators.append(0)
-            else:
-                locators.append(block.frames[position] << 32 | block.lengths[position])
-        return locators
 
     def drop(self, partition: int, lsn: int) -> None:
         """Remove a put from the index if it is present."""
@@ -362,19 +329,19 @@ class Index:
                 new_kinds[kind] = number << PRIORITY_BITS | kind & _PRIORITY_MASK
         if any(old != new for old, new in new_kinds.items()):
             block.kinds = array("I", [new_kinds[kind] for kind in block.kinds])
-        self._partitions.setdefault(partition, {})[key] = block
+        self._partitions[partition][key] = block
         self._count += block.live
         extras = block.extras or {}
         extra_bytes = sum(map(len, extras.values()))
         self.extra_bytes += extra_bytes
         segments = {frame >> 32 for frame in set(block.frames)}
         if len(segments) == 1:
-            usage = self.live.setdefault(segments.pop(), SegmentUsage())
+            usage = self.live[segments.pop()]
             usage.puts += block.live
             usage.bytes += sum(block.sizes) + block.live * FRAME_BYTES + extra_bytes
             return
         for row, frame, size in zip(block.rows, block.frames, block.sizes, strict=True):
-            usage = self.live.setdefault(frame >> 32, SegmentUsage())
+            usage = self.live[frame >> 32]
             usage.puts += 1
             usage.bytes += size + FRAME_BYTES + len(extras.get(row, b""))
 

@@ -295,9 +295,6 @@ class Receipt(msgspec.Struct, frozen=True, order=True, gc=False):
     epoch: int
     attempt: int
 
-    def __str__(self) -> str:
-        return f"{self.epoch}.{self.attempt}"
-
 
 INVALID_RECEIPT = Receipt(-1, -1)
 """A receipt that is older than every real delivery, so it is always rejected."""

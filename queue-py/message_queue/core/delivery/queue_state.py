@@ -3,7 +3,6 @@
 from collections import OrderedDict, deque
 from collections.abc import Iterator
 from itertools import chain
-from typing import NamedTuple
 
 from message_queue.core.delivery.activity import Activity
 from message_queue.core.delivery.backlog import (
@@ -22,22 +21,10 @@ from message_queue.core.delivery.message import (
     default_settings,
     expiry_ms,
 )
-from message_queue.core.operations import Ticket
+from message_queue.core.operations import Consume
 
 _NO_ENTRIES: deque[MessageEntry] = deque(maxlen=0)
 """An empty deque that all groups of one message share. Their own would double their memory."""
-
-
-class Waiter(NamedTuple):
-    """A consumer in a long poll."""
-
-    limit: int
-    """The maximum number of messages to deliver."""
-    visibility_ms: int | None
-    """The length of the lease, or None for the queue's setting."""
-    prefetch: bool
-    ticket: Ticket | None
-    whole_groups: bool
 
 
 class Group:
@@ -128,7 +115,7 @@ class QueueState:
         """Whether this is a dead-letter queue, or None until one of its messages was examined."""
         self.groups: dict[str, Group] = {}
         """The groups that hold a message, by group ID."""
-        self.waiters: OrderedDict[int, Waiter] = OrderedDict()
+        self.waiters: OrderedDict[int, Consume] = OrderedDict()
         """The consumers in a long poll by token, in the order in which they are served."""
         self.arrivals: deque[MessageEntry] = deque()
         """Entries that were created when their message was stored, roughly in LSN order."""

@@ -413,29 +413,13 @@ class PartitionLeader:
         if op.ticket is not None and op.ticket in self._revocations:
             self._reply(poll, _REVOKED)
             return
-        leased = dispatcher.take(
-            op.queue,
-            op.limit,
-            op.visibility_ms,
-            self.node.cluster_ms(),
-            op.prefetch,
-            op.ticket,
-            op.whole_groups,
-        )
+        leased = dispatcher.take(op, self.node.cluster_ms())
         wait_ms = max(op.wait_ms, PURGE_WAIT_MS) if dispatcher.is_clearing(op.queue) else op.wait_ms
         if leased:
             self._deliver(poll, leased)
         elif wait_ms and len(self._polls) < MAX_LONG_POLLS:
             self._polls[poll.token] = poll
-            dispatcher.wait(
-                poll.token,
-                op.queue,
-                op.limit,
-                op.visibility_ms,
-                op.prefetch,
-                op.ticket,
-                op.whole_groups,
-            )
+            dispatcher.wait(poll.token, op)
             poll.timer = self._loop.call_later(wait_ms / 1000, self._reply, poll, _NO_CONTENT)
         else:
             if wait_ms:
@@ -517,15 +501,7 @@ class PartitionLeader:
             return Delivered(response, undo)
         if not (self.reader.bodies_in_memory and queues.table.is_next_body_cached(op.queue)):
             return None
-        leased = queues.dispatcher.take(
-            op.queue,
-            op.limit,
-            op.visibility_ms,
-            self.node.cluster_ms(),
-            op.prefetch,
-            op.ticket,
-            op.whole_groups,
-        )
+        leased = queues.dispatcher.take(op, self.node.cluster_ms())
         if not leased:
             self.process_output()
             return None

@@ -15,7 +15,6 @@ from message_queue.core.messages import (
     ClockRecord,
     Copy,
     CopyRecord,
-    Frame,
     LogRecord,
     Membership,
     PeerMessage,
@@ -31,6 +30,8 @@ from message_queue.core.replication import (
     ReplicationConfig,
     Replicator,
 )
+from queue_support.lsn_sets import list_lsns
+from queue_support.peer_frame import Frame
 from queue_support.replication_invariants import (
     CommitHistory,
     check_leaders,
@@ -195,7 +196,7 @@ class Cluster:
                 check_node(node.core)
                 state = node.core.state(PARTITION)
                 check_state(state)
-                missing = [lsn for lsn in state.held.lsns() if lsn not in node.bodies]
+                missing = [lsn for lsn in list_lsns(state.held) if lsn not in node.bodies]
                 assert not missing, f"node {i} holds {missing} without their bodies"
                 if node.core.may_serve(PARTITION, self.now_ms):
                     self.commits.check_held(PARTITION, node.core.state(PARTITION))
@@ -223,7 +224,7 @@ class Cluster:
             state = replay(node.log)
             lost = tuple(
                 (epoch, seq, seq)
-                for epoch, seq in state.bodies().lsns()
+                for epoch, seq in list_lsns(state.bodies())
                 if (epoch, seq) not in node.bodies
             )
             node.log.append(WithdrawRecord(PARTITION, lost))

@@ -3,7 +3,6 @@
 from typing import Any
 
 from message_queue.core.messages import (
-    Frame,
     Heartbeat,
     HeartbeatReply,
 )
@@ -15,6 +14,8 @@ from message_queue.core.replication import (
     PartitionState,
     PutDraft,
 )
+from queue_support.lsn_sets import list_lsns
+from queue_support.peer_frame import Frame
 from queue_support.scenarios.cluster import (
     MAX_SETTLE_ROUNDS,
     PARTITION,
@@ -340,7 +341,7 @@ class Steps(Cluster):
 
     def _held(self, i: int) -> list[str]:
         names = {lsn: name for name, lsn in self.lsns.items()}
-        return sorted(names.get(lsn, str(lsn)) for lsn in self._state(i).held.lsns())
+        return sorted(names.get(lsn, str(lsn)) for lsn in list_lsns(self._state(i).held))
 
 
 STEPS = {

@@ -7,6 +7,7 @@ from message_queue.core.messages import (
 )
 from message_queue.core.replication import NEVER_MS, PartitionState, ReplicationConfig, Replicator
 from message_queue.core.replication.clock import COARSEST_TICK_MS
+from queue_support.lsn_sets import list_lsns
 from queue_support.replication_invariants import (
     CommitHistory,
     check_leaders,
@@ -121,7 +122,7 @@ class QueueHarness(Harness[SimNode]):
             if node is not None and node.core is not None:
                 for partition, replica in node.core.replicas.items():
                     check_state(replica.state)
-                    for lsn in replica.state.held.lsns():
+                    for lsn in list_lsns(replica.state.held):
                         assert (partition, *lsn) in node.bodies, "a held put has no body"
             check_leaders(
                 (running_node.core, running_node.host.now_ms())
@@ -298,7 +299,7 @@ class QueueHarness(Harness[SimNode]):
 
     def stored_message_ids(self, partition: int, state: PartitionState) -> list[str]:
         """Return the IDs of the messages that are still stored."""
-        return [f"{partition}-{epoch}-{seq}" for epoch, seq in state.held.lsns()]
+        return [f"{partition}-{epoch}-{seq}" for epoch, seq in list_lsns(state.held)]
 
     def stop_clients(self) -> None:
         self.stopped = True

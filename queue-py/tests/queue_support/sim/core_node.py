@@ -10,7 +10,6 @@ from message_queue.core.messages import (
     ClockRecord,
     Copy,
     CopyRecord,
-    Frame,
     LogRecord,
     Put,
     WithdrawRecord,
@@ -26,6 +25,8 @@ from message_queue.core.replication import (
     Replicator,
     RunDraft,
 )
+from queue_support.lsn_sets import list_lsns
+from queue_support.peer_frame import Frame
 from queue_support.replication_invariants import expand_runs
 from testkit.sim import (
     Damaged,
@@ -120,7 +121,7 @@ class SimNode:
             state = states.setdefault(partition, PartitionState(partition))
             lost = tuple(
                 (epoch, seq, seq)
-                for epoch, seq in state.bodies().lsns()
+                for epoch, seq in list_lsns(state.bodies())
                 if (partition, epoch, seq) not in self.bodies
             )
             record = WithdrawRecord(partition, lost)
@@ -180,7 +181,7 @@ class SimNode:
                 # Skip a node that was paused during its election and has since been deposed.
                 self.harness.commits.check_new_leader(acquired.partition, state)
             self.committed_seqs[acquired.partition, acquired.epoch] = 0
-            for lsn in state.held.lsns():
+            for lsn in list_lsns(state.held):
                 assert (acquired.partition, *lsn) in self.bodies, "a held put has no body"
             self.on_acquired(acquired)
         for partition, spans in effects.forget:
@@ -208,7 +209,7 @@ class SimNode:
     def on_acquired(self, acquired: LeadershipAcquired) -> None:
         assert self.core is not None
         held = self.core.state(acquired.partition).held
-        self.ready[acquired.partition] = dict.fromkeys(held.lsns(), 0.0)
+        self.ready[acquired.partition] = dict.fromkeys(list_lsns(held), 0.0)
 
     def on_committed(self, commit: Committed, first: int) -> None:
         assert self.core is not None

@@ -11,7 +11,7 @@ import msgspec
 
 from message_queue.core.delivery.in_flight import Leased, receipts_of
 from message_queue.core.delivery.machine import SETTINGS_PREFIX, PartitionMachine
-from message_queue.core.delivery.message import MessageMeta, Receipt, decode_meta
+from message_queue.core.delivery.message import MessageMeta, decode_meta
 from message_queue.core.ids import message_id, pack_lsn, parse_id, unpack_lsn
 from message_queue.core.messages import AppendRecord
 from message_queue.core.operations import (
@@ -35,6 +35,7 @@ from message_queue.core.replication import (
 from message_queue.node.responses import render, render_optional
 from queue_support.delivery_helpers import flatten_entries, restore
 from queue_support.delivery_invariants import check
+from queue_support.lsn_sets import list_lsns
 from queue_support.sim.checker import StoppingHarness
 from queue_support.sim.core_node import SimNode, through_codec
 from testkit.checkers import total_queue
@@ -67,7 +68,7 @@ class DeliveryNode(SimNode):
         )
         held = [
             (pack_lsn(*lsn), *self.meta_and_size(partition, lsn))
-            for lsn in sorted(state.held.lsns())
+            for lsn in sorted(list_lsns(state.held))
         ]
         settings = {
             key: setting.value
@@ -168,7 +169,7 @@ class DeliveryNode(SimNode):
             {
                 "id": message_id(partition, entry.lsn),
                 "body": self.bodies[partition, *unpack_lsn(entry.lsn)][1].decode(),
-                "receipt": str(Receipt(entry.epoch, entry.attempt)),
+                "receipt": f"{entry.epoch}.{entry.attempt}",
             }
             for entry in entries
         ]
@@ -217,15 +218,13 @@ class DeliveryNode(SimNode):
                 response = render_optional(machine.configure(token, op))
             case Nack():
                 response = render_optional(machine.nack(op, self.cluster_ms()))
-            case Consume(queue, limit, _, wait_ms, visibility_ms):
-                leased = machine.queues.dispatcher.take(
-                    queue, limit, visibility_ms, self.cluster_ms()
-                )
+            case Consume(wait_ms=wait_ms):
+                leased = machine.queues.dispatcher.take(op, self.cluster_ms())
                 if leased or not wait_ms:
                     response = self.render(partition, leased)
                 else:
                     self.polls[key] = (reply, now_ms + wait_ms)
-                    machine.queues.dispatcher.wait(token, queue, limit, visibility_ms)
+                    machine.queues.dispatcher.wait(token, op)
                     self.process_results(partition)
                     return
             case _:
@@ -374,7 +373,7 @@ class DeliveryHarness(StoppingHarness):
         )
         return [
             message_id(partition, pack_lsn(*lsn))
-            for lsn in state.held.lsns()
+            for lsn in list_lsns(state.held)
             if isinstance(decode_meta(node.bodies[partition, *lsn][0]), MessageMeta)
         ]
 

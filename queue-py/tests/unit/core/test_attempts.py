@@ -14,6 +14,7 @@ from message_queue.core.delivery.message import (
 )
 from message_queue.core.delivery.partition_queues import PartitionQueues
 from message_queue.core.delivery.shared_leases import decode_leases
+from message_queue.core.operations import Consume
 from queue_support.delivery_helpers import flatten_entries, receipt_of
 from queue_support.delivery_invariants import check
 
@@ -31,7 +32,11 @@ class Harness:
         self.now = 0
 
     def take(self, *, prefetch: bool = True) -> MessageEntry:
-        [entry] = flatten_entries(self.queues.dispatcher.take("q", 1, LEASE_MS, self.now, prefetch))
+        [entry] = flatten_entries(
+            self.queues.dispatcher.take(
+                Consume("q", 1, visibility_ms=LEASE_MS, prefetch=prefetch), self.now
+            )
+        )
         check(self.queues)
         return entry
 

@@ -18,7 +18,7 @@ from message_queue.core.delivery.partition_queues import PartitionQueues
 from message_queue.core.delivery.proposals import META_SHARING_MS
 from message_queue.core.delivery.queue_table import QUEUE_BYTES
 from message_queue.core.ids import message_id, pack_lsn
-from message_queue.core.operations import NewMessage, Produce, Settle
+from message_queue.core.operations import Consume, NewMessage, Produce, Settle
 from message_queue.core.replication import AckDraft, RunDraft
 from message_queue.node.responses import ONE_ACKED, render, render_optional
 from queue_support.delivery_helpers import cached_lsns, flatten_entries
@@ -46,7 +46,7 @@ def store(
 
 def take(queues: PartitionQueues, limit: int, now: int = 0) -> list[int]:
     """Lease up to `limit` messages, check their bodies and return their LSNs."""
-    taken = flatten_entries(queues.dispatcher.take("q", limit, 100, now))
+    taken = flatten_entries(queues.dispatcher.take(Consume("q", limit, visibility_ms=100), now))
     check(queues)
     assert [entry.body for entry in taken] == [body(entry.lsn) for entry in taken]
     return [entry.lsn for entry in taken]
@@ -129,7 +129,7 @@ def test_bodies_stay_cached_until_local_disk_has_them() -> None:
     assert sorted(cached_lsns(queues.table.waiting_batches)) == list(
         range(1 + RUN_LENGTH, 1 + 3 * RUN_LENGTH)
     )
-    first, *others = queues.dispatcher.take("q", 2 * RUN_LENGTH, 100, 0)
+    first, *others = queues.dispatcher.take(Consume("q", 2 * RUN_LENGTH, visibility_ms=100), 0)
     assert isinstance(first, InFlightBatch)
     assert (first.first, first.count, first.bodies) == (1, RUN_LENGTH, None), (
         "the bodies are read from disk"

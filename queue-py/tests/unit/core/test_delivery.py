@@ -14,6 +14,7 @@ from message_queue.core.delivery.message import (
     Verdict,
 )
 from message_queue.core.delivery.partition_queues import PartitionQueues
+from message_queue.core.operations import Consume
 from queue_support.delivery_helpers import all_timers, flatten_entries, receipt_of
 from queue_support.delivery_invariants import check
 
@@ -35,7 +36,10 @@ def put(queues: PartitionQueues, lsn: int, now: int = 0, **fields: Any) -> None:
 
 def take(queues: PartitionQueues, limit: int = 10, lease_ms: int = 100, now: int = 0) -> list[int]:
     lsns = [
-        entry.lsn for entry in flatten_entries(queues.dispatcher.take("q", limit, lease_ms, now))
+        entry.lsn
+        for entry in flatten_entries(
+            queues.dispatcher.take(Consume("q", limit, visibility_ms=lease_ms), now)
+        )
     ]
     check(queues)
     return lsns
@@ -79,8 +83,8 @@ def test_group_is_blocked_by_delayed_or_nacked_head() -> None:
 
 def test_waiters_are_served_in_order() -> None:
     queues = make_queues()
-    queues.dispatcher.wait(7, "q", 2, 100)
-    queues.dispatcher.wait(8, "q", 2, 100)
+    queues.dispatcher.wait(7, Consume("q", 2, visibility_ms=100))
+    queues.dispatcher.wait(8, Consume("q", 2, visibility_ms=100))
     put(queues, 1)
     assert drain_grants(queues) == {7: [1]}
     queues.dispatcher.cancel(8)
@@ -91,7 +95,7 @@ def test_waiters_are_served_in_order() -> None:
 
 def test_new_consumer_does_not_overtake_waiter() -> None:
     queues = make_queues()
-    queues.dispatcher.wait(7, "q", 1, 100)
+    queues.dispatcher.wait(7, Consume("q", 1, visibility_ms=100))
     assert take(queues) == []
     put(queues, 1, ready_at_ms=10)
     assert drain_grants(queues) == {}
@@ -101,8 +105,8 @@ def test_new_consumer_does_not_overtake_waiter() -> None:
 
 def test_waiters_are_served_only_after_resume() -> None:
     queues = make_queues()
-    queues.dispatcher.wait(7, "q", 1, 100)
-    queues.dispatcher.wait(8, "q", 1, 100)
+    queues.dispatcher.wait(7, Consume("q", 1, visibility_ms=100))
+    queues.dispatcher.wait(8, Consume("q", 1, visibility_ms=100))
     queues.dispatcher.paused = True
     put(queues, 1)
     put(queues, 2)
@@ -116,7 +120,7 @@ def test_expired_lease_keeps_order_and_wakes_waiter() -> None:
     assert take(queues, 1) == [1]
     queues.tick(100)
     assert take(queues, now=100) == [1, 2]
-    queues.dispatcher.wait(7, "q", 10, 100)
+    queues.dispatcher.wait(7, Consume("q", 10, visibility_ms=100))
     queues.tick(200)
     assert drain_grants(queues) == {7: [1]}
     assert [queues.table.entries[lsn].attempt for lsn in (1, 2)] == [3, 1]
@@ -184,7 +188,7 @@ def test_acked_messages_leave_no_state_behind() -> None:
     queues = make_queues()
     for lsn in range(1, 5_001):
         queues.put(MessageEntry(lsn=lsn, queue="q", body=b"1", body_bytes=1, enqueued_ms=0), 0)
-        [entry] = flatten_entries(queues.dispatcher.take("q", 1, 30_000, 0))
+        [entry] = flatten_entries(queues.dispatcher.take(Consume("q", 1, visibility_ms=30_000), 0))
         queues.leases.settle(entry.lsn, None)
         queues.remove_all([(entry.lsn, entry.lsn)], 0)
     check(queues)

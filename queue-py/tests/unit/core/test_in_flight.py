@@ -23,6 +23,7 @@ from message_queue.core.delivery.message import (
 from message_queue.core.delivery.partition_queues import PartitionQueues
 from message_queue.core.delivery.queue_table import QUEUE_BYTES
 from message_queue.core.delivery.shared_leases import MAX_LEASES, SharedLeases, decode_leases
+from message_queue.core.operations import Consume
 from queue_support.delivery_helpers import all_timers, flatten_entries
 from queue_support.delivery_invariants import check
 
@@ -48,7 +49,7 @@ def make_queues(epoch: int = EPOCH, first: int = 1, **settings: int) -> Partitio
 
 
 def take(queues: PartitionQueues, now: int = 0, limit: int = COUNT) -> list[int]:
-    taken = flatten_entries(queues.dispatcher.take("q", limit, 100, now))
+    taken = flatten_entries(queues.dispatcher.take(Consume("q", limit, visibility_ms=100), now))
     check(queues)
     assert all(entry.body == body(entry.lsn) for entry in taken)
     return [entry.lsn for entry in taken]
@@ -56,7 +57,7 @@ def take(queues: PartitionQueues, now: int = 0, limit: int = COUNT) -> list[int]
 
 def test_browsing_in_flight_messages_changes_nothing() -> None:
     queues = make_queues()
-    queues.dispatcher.take("q", COUNT - 5, 100, 0)
+    queues.dispatcher.take(Consume("q", COUNT - 5, visibility_ms=100), 0)
     queues.leases.settle_span(1, 3, "3.1")
     in_flight_states = frozenset({State.LEASED, State.SETTLING})
     browsed = flatten_entries(queues.table.browse_held("q", in_flight_states, 100))
@@ -72,7 +73,7 @@ def test_browsing_in_flight_messages_changes_nothing() -> None:
 
 def test_batch_has_one_lease_and_is_acked_at_once() -> None:
     queues = make_queues()
-    (batch,) = queues.dispatcher.take("q", COUNT, 100, 0)
+    (batch,) = queues.dispatcher.take(Consume("q", COUNT, visibility_ms=100), 0)
     assert isinstance(batch, InFlightBatch)
     assert not queues.table.entries
     assert len(all_timers(queues.table.timers)) == 1
@@ -136,11 +137,11 @@ def test_nack_or_extend_takes_one_message_out_of_batch() -> None:
 
 def test_released_batch_is_not_an_attempt_and_its_receipt_is_stale() -> None:
     queues = make_queues(max_deliveries=1)
-    spans = receipts_of(queues.dispatcher.take("q", COUNT, 100, 0))
+    spans = receipts_of(queues.dispatcher.take(Consume("q", COUNT, visibility_ms=100), 0))
     queues.leases.settle_span(3, 4, None)
     queues.leases.release_all(spans, 0)
     check(queues)
-    redelivered = flatten_entries(queues.dispatcher.take("q", COUNT, 100, 0))
+    redelivered = flatten_entries(queues.dispatcher.take(Consume("q", COUNT, visibility_ms=100), 0))
     assert [entry.lsn for entry in redelivered] == [1, 2, *range(5, COUNT + 1)]
     assert {entry.counted_attempts for entry in redelivered} == {1}
     assert [verdict for *_, verdict in queues.leases.settle_span(1, 2, "3.1")] == [OVERTAKEN] * 2
@@ -165,7 +166,7 @@ def test_rejected_ack_restores_the_lease() -> None:
 def test_waiter_receives_whole_expired_batch() -> None:
     queues = make_queues()
     take(queues)
-    queues.dispatcher.wait(7, "q", COUNT, 100)
+    queues.dispatcher.wait(7, Consume("q", COUNT, visibility_ms=100))
     queues.tick(100)
     (grant,) = queues.drain()[0]
     assert [entry.lsn for entry in flatten_entries(grant.entries)] == list(range(1, COUNT + 1))

@@ -16,12 +16,13 @@ from message_queue.core.delivery.machine import (
     SETTINGS_PREFIX,
     PartitionMachine,
 )
-from message_queue.core.delivery.message import MessageEntry, Receipt, dead_letter_queue
+from message_queue.core.delivery.message import MessageEntry, dead_letter_queue
 from message_queue.core.delivery.queue_table import SLICE_SIZE
 from message_queue.core.delivery.shared_leases import SharedLeases
 from message_queue.core.ids import message_id, pack_lsn, parse_id
 from message_queue.core.operations import (
     Configure,
+    Consume,
     Extend,
     Nack,
     NewMessage,
@@ -140,7 +141,9 @@ class Harness:
 
     def take(self, queue: str, limit: int = 1, visibility_ms: int = 100) -> list[MessageEntry]:
         taken = flatten_entries(
-            self.machine.queues.dispatcher.take(queue, limit, visibility_ms, self.now)
+            self.machine.queues.dispatcher.take(
+                Consume(queue, limit, visibility_ms=visibility_ms), self.now
+            )
         )
         self.drain()
         return taken
@@ -457,7 +460,7 @@ def test_large_purge_runs_in_slices_and_keeps_new_messages(kind: str) -> None:
     harness.machine.purge(77, Purge("q"), harness.now)
     late_token = harness.produce("q", message("new"))
     assert harness.take("q") == []
-    harness.machine.queues.dispatcher.wait(78, "q", 10, None)
+    harness.machine.queues.dispatcher.wait(78, Consume("q", 10))
     while 77 not in harness.responses:
         held_before = len(harness.held)
         harness.propose()
@@ -500,7 +503,7 @@ def test_new_retention_expires_in_slices_without_delivering(kind: str) -> None:
     late_token = harness.produce("q", message("new"))
     harness.store()
     taken = harness.take("q")
-    queues.dispatcher.wait(78, "q", 10, None)
+    queues.dispatcher.wait(78, Consume("q", 10))
     while harness.machine.is_due(harness.now):
         assert queues.table.counts("q").in_flight < 2 * SLICE_SIZE
         harness.propose()
@@ -523,13 +526,13 @@ def test_successor_honors_shared_leases() -> None:
     assert harness.machine.leases() is None, "the leases have not changed"
     successor = harness.fail_over(leases)
     assert [entry.body for entry in successor.take("q", 10)] == [None]
-    assert successor.settle(entry.lsn, receipt=str(Receipt(EPOCH, 1)))
+    assert successor.settle(entry.lsn, receipt=f"{EPOCH}.1")
     successor.store()
     assert successor.statuses(successor.token) == (200,)
     # A successor that missed the lease delivers again, which makes the old receipt stale.
     successor_without_leases = harness.fail_over()
     assert len(successor_without_leases.take("q", 10)) == 2
-    token = successor_without_leases.settle(entry.lsn, receipt=str(Receipt(EPOCH, 1)))
+    token = successor_without_leases.settle(entry.lsn, receipt=f"{EPOCH}.1")
     assert successor_without_leases.statuses(token) == (409,)
 
 

@@ -12,6 +12,7 @@ from message_queue.core.delivery.message import (
 )
 from message_queue.core.delivery.partition_queues import PartitionQueues
 from message_queue.core.delivery.shared_leases import decode_leases
+from message_queue.core.operations import Consume
 from queue_support.delivery_helpers import receipt_of
 from queue_support.delivery_invariants import check
 
@@ -26,7 +27,7 @@ def make_queues() -> PartitionQueues:
 
 def take(queues: PartitionQueues, now: int = 0) -> tuple[Receipt, int]:
     """Lease the message, and return its receipt and the attempt number that the consumer sees."""
-    (entry,) = queues.dispatcher.take("q", 1, 100, now)
+    (entry,) = queues.dispatcher.take(Consume("q", 1, visibility_ms=100), now)
     assert isinstance(entry, MessageEntry)
     check(queues)
     return Receipt(entry.epoch, entry.attempt), entry.counted_attempts
@@ -43,8 +44,12 @@ def test_receipt_of_released_delivery_is_not_reused() -> None:
     assert queues.leases.release(1, first, 0) is Verdict.OVERTAKEN
     assert queues.leases.nack(1, first, 0, 0) is Verdict.OVERTAKEN
     assert queues.leases.extend(1, first, 100, 0) is Verdict.OVERTAKEN
-    assert queues.leases.settle_span(1, 1, str(first)) == [(1, 1, Verdict.OVERTAKEN)]
-    assert queues.leases.settle_span(1, 1, str(second)) == [(1, 1, Verdict.DONE)]
+    assert queues.leases.settle_span(1, 1, f"{first.epoch}.{first.attempt}") == [
+        (1, 1, Verdict.OVERTAKEN)
+    ]
+    assert queues.leases.settle_span(1, 1, f"{second.epoch}.{second.attempt}") == [
+        (1, 1, Verdict.DONE)
+    ]
 
 
 def test_release_does_not_count_toward_max_deliveries() -> None:

@@ -7,6 +7,7 @@ import pytest
 from message_queue.core.delivery.message import MessageEntry, Settings, State
 from message_queue.core.delivery.partition_queues import PartitionQueues
 from message_queue.core.delivery.shared_leases import decode_leases
+from message_queue.core.operations import Consume
 from queue_support.delivery_helpers import flatten_entries, receipt_of
 from queue_support.delivery_invariants import check
 
@@ -23,7 +24,9 @@ def build_queues(groups: str, epoch: int = 1) -> PartitionQueues:
 
 
 def take(queues: PartitionQueues, limit: int, now_ms: int = 0) -> list[int]:
-    leased = queues.dispatcher.take("q", limit, LEASE_MS, now_ms, whole_groups=True)
+    leased = queues.dispatcher.take(
+        Consume("q", limit, visibility_ms=LEASE_MS, whole_groups=True), now_ms
+    )
     check(queues)
     return [entry.lsn for entry in flatten_entries(leased)]
 

@@ -39,6 +39,7 @@ from message_queue.node import node as node_module
 from message_queue.node.node import QueueNode
 from message_queue.node.partition.partition_leader import PartitionLeader
 from queue_support.isolated_node import isolated_node
+from queue_support.lsn_sets import highest_seq
 from queue_support.solo_partition import perform, to_log_entries
 
 QUEUE = "jobs"
@@ -99,7 +100,7 @@ class FakeReplicator:
     ) -> tuple[list[int], Effects]:
         [(partition, drafts)] = batches
         epoch = self.epochs[partition]
-        first = self.state(partition).records.context.last(epoch) + 1
+        first = highest_seq(self.state(partition).records.context, epoch) + 1
         entries = to_log_entries(drafts, first)
         self.append(AppendRecord(partition, epoch, entries))
         self.proposed.append(last_seq(entries[-1]))

@@ -21,7 +21,7 @@ from message_queue.core.delivery.message import MessageMeta, Receipt, Settings, 
 from message_queue.core.delivery.partition_queues import PartitionQueues
 from message_queue.core.delivery.queue_table import MAX_IDLE_QUEUES
 from message_queue.core.ids import pack_lsn
-from message_queue.core.operations import MAX_RESPONSE_BYTES
+from message_queue.core.operations import MAX_RESPONSE_BYTES, Consume
 from queue_support.delivery_helpers import all_timers, cached_lsns
 from queue_support.delivery_invariants import check
 
@@ -65,7 +65,7 @@ def test_large_consume_is_limited_by_response_size(on_disk: bool, run_length: in
         check(queues)
     delivered_lsns: list[int] = []
     response_count = 0
-    while leased := queues.dispatcher.take("q", 1000, 60_000, 0):
+    while leased := queues.dispatcher.take(Consume("q", 1000, visibility_ms=60_000), 0):
         response_count += 1
         assert size * len(leased_lsns(leased)) <= MAX_RESPONSE_BYTES + MEGABYTE
         delivered_lsns += leased_lsns(leased)
@@ -83,7 +83,9 @@ def test_oversized_message_is_delivered_alone() -> None:
         pack_lsn(3, 1), MessageMeta("q", 0, 0), [bytes(2 * MAX_RESPONSE_BYTES)] * 2, True, 0
     )
     for lsn in (pack_lsn(3, 1), pack_lsn(3, 2)):
-        assert leased_lsns(queues.dispatcher.take("q", 10, 60_000, 0)) == [lsn]
+        assert leased_lsns(queues.dispatcher.take(Consume("q", 10, visibility_ms=60_000), 0)) == [
+            lsn
+        ]
 
 
 def use_queue(queues: PartitionQueues, name: str, seq: int) -> None:
@@ -113,7 +115,7 @@ def test_unused_queues_do_not_displace_live_ones() -> None:
     live = ("busy", "polled", "waiting", "configured", "refilled")
     for name in live:
         use_queue(queues, name, next(seqs))
-    queues.dispatcher.wait(1, "waiting", 1, None)
+    queues.dispatcher.wait(1, Consume("waiting", 1))
     queues.configure("configured", Settings(), 0)
     queues.put_run(pack_lsn(3, next(seqs)), MessageMeta("refilled", 0, 0), [b""], True, 0)
     for n in range(3 * MAX_IDLE_QUEUES):
@@ -121,7 +123,7 @@ def test_unused_queues_do_not_displace_live_ones() -> None:
         assert all(map(queues.table.exists, (*live, f"reply{n}")))
         if n % (MAX_IDLE_QUEUES // 2) == 0:
             use_queue(queues, "busy", next(seqs))
-            queues.dispatcher.wait(2, "polled", 1, None)
+            queues.dispatcher.wait(2, Consume("polled", 1))
             queues.dispatcher.cancel(2)
         check(queues)
     queues.dispatcher.cancel(1)
@@ -149,7 +151,7 @@ def test_repeated_extends_do_not_leak_timers() -> None:
         queues.put_run(
             pack_lsn(3, n), MessageMeta("q", 0, 0, expires_ms=99_999_999), [b""], True, 0
         )
-    leased = leased_lsns(queues.dispatcher.take("q", 3, 1_000, 0))
+    leased = leased_lsns(queues.dispatcher.take(Consume("q", 3, visibility_ms=1_000), 0))
     for now_ms in range(10_000):
         assert (
             queues.leases.extend(leased[now_ms % 3], Receipt(3, 1), 30_000_000, now_ms)
@@ -182,7 +184,9 @@ def test_blocked_group_does_not_leak_removed_messages() -> None:
     assert len(queues.table.by_name["q"].groups["g"].behind) < 200
     queues.leases.settle(pack_lsn(3, 1), None)
     queues.remove_all([(pack_lsn(3, 1), pack_lsn(3, 1))], 0)
-    assert leased_lsns(queues.dispatcher.take("q", 9, 1_000, 0)) == [survivor]
+    assert leased_lsns(queues.dispatcher.take(Consume("q", 9, visibility_ms=1_000), 0)) == [
+        survivor
+    ]
 
 
 @pytest.mark.parametrize("headers", [None, bytes(1000)])

@@ -13,6 +13,7 @@ from message_queue.core.ids import unpack_lsn
 from message_queue.core.messages import EpochRecord, ReplicaStatus
 from message_queue.storage.compaction import MOVE_BATCH_FRAMES
 from message_queue.storage.segments import HEADER, LogFrame, list_segments, scan, segment_path
+from queue_support.lsn_sets import list_lsns
 from queue_support.queue_store import EPOCH, StoreHarness, ack, plain_puts, puts, recover, seal
 
 
@@ -176,7 +177,7 @@ async def test_truncated_log_recovers_a_prefix(tmp_path: Path) -> None:
         recovered = recover(directory)
         assert recovered.damaged == {}
         state = recovered.states.get(1)
-        held = tuple(seq for _, seq in state.held.lsns()) if state else ()
+        held = tuple(seq for _, seq in list_lsns(state.held)) if state else ()
         assert held in ((), (1, 2, 3), (1, 3), (1, 3, 5, 6)), "a run is atomic"
         assert {unpack_lsn(lsn)[1] for lsn in recovered.index.lsns(1)} == set(held)
         assert not recovered.withdrawn
@@ -213,7 +214,7 @@ async def test_corrupt_byte_withdraws_partition_unless_superseded(
         assert state.status is (
             ReplicaStatus.VOTER if before_the_seal else ReplicaStatus.RECOVERING
         )
-        for epoch, seq in state.held.lsns():
+        for epoch, seq in list_lsns(state.held):
             assert any(lsn for lsn in recovered.index.lsns(1) if unpack_lsn(lsn) == (epoch, seq))
 
 
