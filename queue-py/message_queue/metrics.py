@@ -4,8 +4,10 @@ The hot path only increments plain integers. The Prometheus output is built on e
 """
 
 from collections.abc import Mapping, Sequence
-from dataclasses import dataclass, field
-from typing import Any
+from typing import Any, Self
+
+from msgspec import Struct, field
+from msgspec.structs import fields
 
 from message_queue.vendor.nodekit.observability.metrics import (
     Latency,
@@ -16,64 +18,83 @@ from message_queue.vendor.nodekit.observability.metrics import (
 PREFIX = "queue"
 
 
-@dataclass(slots=True)
-class Metrics:
+class Counters(Struct):
+    """The metrics that are one number each. `/openapi.json` shows these descriptions.
+
+    Attributes:
+        requests: HTTP requests and stream items. Example: 2900
+        errors: Responses with a status of 400 or above. Example: 3
+        produced: Messages stored in queues. Example: 950
+        published: Messages published to topics. Example: 40
+        copies_dropped: Copies of published messages that never reached their queue, because they
+            expired, or because of a purge, an unsubscribe or a deletion. Example: 0
+        delivered: Deliveries. Example: 940
+        redelivered: Deliveries of messages that had been delivered before. Example: 4
+        acked: Acknowledged messages. Example: 936
+        dead_lettered: Messages moved to a dead-letter queue. Example: 1
+        expired: Messages that a TTL or a retention period removed. Example: 0
+        purged: Messages that a purge or the deletion of their queue removed. Example: 0
+        forwarded: Operations forwarded to another node. Example: 600
+        damaged_records: Records that could not be read from disk. Example: 0
+        damaged_segments: Files of the log that were found damaged or missing. Example: 0
+        disk_impaired: 1 while this node's disk is full, failing or stalled. Example: 0
+        partitions_repairing: Partitions that this node has yet to copy from its peers. Example: 0
+        memory_used_bytes: The estimated memory that messages use. Example: 28500
+        memory_limit_bytes: The usage above which the largest queues reject new messages. Example:
+            402653184
+        peer_frames_sent: Frames sent to peers. Example: 5200
+        peer_messages_sent: Messages sent to peers. Example: 6100
+        peer_messages_dropped: Messages for peers that were dropped. Example: 0
+        peers_connected: The current number of connected peers. Example: 2
+    """
+
+    requests: int
+    errors: int
+    produced: int = field(name="messages_produced")
+    published: int = field(name="messages_published")
+    copies_dropped: int
+    delivered: int = field(name="messages_delivered")
+    redelivered: int = field(name="messages_redelivered")
+    acked: int = field(name="messages_acked")
+    dead_lettered: int = field(name="messages_dead_lettered")
+    expired: int = field(name="messages_expired")
+    purged: int = field(name="messages_purged")
+    forwarded: int = field(name="operations_forwarded")
+    damaged_records: int
+    damaged_segments: int
+    disk_impaired: int
+    partitions_repairing: int
+    memory_used_bytes: int
+    memory_limit_bytes: int
+    peer_frames_sent: int
+    peer_messages_sent: int
+    peer_messages_dropped: int
+    peers_connected: int
+
+
+_COUNTERS = fields(Counters)
+
+
+class Metrics(Counters):
     """The counters and latencies of one node."""
 
-    requests: int = 0
-    errors: int = 0
-    produced: int = 0
-    published: int = 0
-    copies_dropped: int = 0
-    expired: int = 0
-    purged: int = 0
-    delivered: int = 0
-    redelivered: int = 0
-    acked: int = 0
-    dead_lettered: int = 0
-    forwarded: int = 0
-    damaged_records: int = 0
-    damaged_segments: int = 0
-    disk_impaired: int = 0
-    partitions_repairing: int = 0
-    memory_used_bytes: int = 0
-    memory_limit_bytes: int = 0
-    peer_frames_sent: int = 0
-    peer_messages_sent: int = 0
-    peer_messages_dropped: int = 0
-    peers_connected: int = 0
     changes: int = 0
     """Increases whenever a queue that this node leads may have changed. The dashboard polls it."""
-    core_events: dict[str, int] = field(default_factory=dict)
+    core_events: dict[str, int] = {}
     """The number of events of each kind from the replication core, such as elections."""
     stored_ms: Latency = field(default_factory=Latency)
     """The time from the arrival of a write at the leader to its commit."""
 
+    @classmethod
+    def zero(cls) -> Self:
+        """Return the metrics at a start. With defaults, the schema would not require them."""
+        zeros: dict[str, Any] = {item.name: 0 for item in _COUNTERS}
+        return cls(**zeros)
+
     def as_json(self) -> dict[str, object]:
         """Return the metrics as a JSON-serializable dictionary."""
         return {
-            "requests": self.requests,
-            "errors": self.errors,
-            "messages_produced": self.produced,
-            "messages_published": self.published,
-            "copies_dropped": self.copies_dropped,
-            "messages_delivered": self.delivered,
-            "messages_redelivered": self.redelivered,
-            "messages_acked": self.acked,
-            "messages_dead_lettered": self.dead_lettered,
-            "messages_expired": self.expired,
-            "messages_purged": self.purged,
-            "operations_forwarded": self.forwarded,
-            "damaged_records": self.damaged_records,
-            "damaged_segments": self.damaged_segments,
-            "disk_impaired": self.disk_impaired,
-            "partitions_repairing": self.partitions_repairing,
-            "memory_used_bytes": self.memory_used_bytes,
-            "memory_limit_bytes": self.memory_limit_bytes,
-            "peer_frames_sent": self.peer_frames_sent,
-            "peer_messages_sent": self.peer_messages_sent,
-            "peer_messages_dropped": self.peer_messages_dropped,
-            "peers_connected": self.peers_connected,
+            **{item.encode_name: getattr(self, item.name) for item in _COUNTERS},
             "replication": dict(sorted(self.core_events.items())),
             "latency_ms": {"stored": self.stored_ms.percentiles()},
         }

@@ -200,7 +200,9 @@ async def start_node(
             bootstrap.save_ring(config.data_dir, assignment.ring)
             recovered = await asyncio.to_thread(directory.take_log)
             events = ScopedEventHub(Access(tokens))
-            node = QueueNode(config, assignment, Metrics(), events, data_dir, lifecycle, recovered)
+            node = QueueNode(
+                config, assignment, Metrics.zero(), events, data_dir, lifecycle, recovered
+            )
             await node.open()
             node.attach(_create_links(node, client_ssl, tokens))
 

@@ -163,7 +163,7 @@ class _UnavailableNode:
 async def _serve(case: Case, traffic: bytes, split: Splitter) -> tuple[Outcome, list[str]]:
     """Return the operations that a stream starts, and its responses in sorted order."""
     node = _UnavailableNode()
-    streams = Streams(cast("NodeService", node), Metrics(), MAX_MESSAGE_BYTES, StepScheduler())
+    streams = Streams(cast("NodeService", node), Metrics.zero(), MAX_MESSAGE_BYTES, StepScheduler())
     request, transport = upgrade_request(_HEADERS)
     request[COMMON_HEADERS] = ()
     handler = asyncio.create_task(streams.serve(request, Access()))

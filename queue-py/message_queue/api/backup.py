@@ -59,6 +59,7 @@ from message_queue.core.operations import (
 )
 from message_queue.core.placement.ring import PARTITIONS
 from message_queue.core.sequence_sets import Count
+from message_queue.node.partition.dead_letters import Provenance
 from message_queue.node.service import NodeService
 from message_queue.vendor.nodekit.http.errors import ApiError
 from message_queue.vendor.nodekit.http.request import Request
@@ -131,17 +132,8 @@ class _Cursor(Struct, array_like=True):
             self.step, self.only_dead_letters = self.step - PARTITIONS, True
 
 
-class _Provenance(Struct, forbid_unknown_fields=True):
-    """The fields that a delivery can have in addition to the usual ones."""
-
-    source_id: str = ""
-    source: str = ""
-    reason: str = ""
-    deliveries: int = 0
-    priority: Annotated[int, Meta(ge=0, le=9)] = 0
-    group_id: str | None = None
-    topic: str = ""
-    nack_reason: str = ""
+class _Provenance(Provenance, frozen=True, forbid_unknown_fields=True):
+    """The only fields that a restore may add to those of a delivery."""
 
 
 _restore_decoder = msgspec.json.Decoder(RestoreBody)

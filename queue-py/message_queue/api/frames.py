@@ -23,10 +23,10 @@ from message_queue.api.schemas import (
     ReceiptText,
     Visibility,
     decode_json,
-    may_be_deep,
 )
 from message_queue.core.operations import MAX_BATCH, Name, Response
 from message_queue.vendor.nodekit.http.errors import ApiError
+from message_queue.vendor.nodekit.http.json_body import is_too_deep
 
 SUBPROTOCOL: Final = Subprotocol("message-queue.2")
 MAX_ITEMS: Final = 1000
@@ -252,7 +252,7 @@ def parse(frame: bytes) -> Sequence[Item | InvalidItem]:
         if frame.lstrip()[:1] != b"[":
             return [_parse_item(frame)]
         items = _items_decoder.decode(frame)
-        if len(items) <= MAX_ITEMS and not may_be_deep(frame):
+        if len(items) <= MAX_ITEMS and not is_too_deep(frame):
             return items
         raw_items = _raw_items_decoder.decode(frame)
     except msgspec.ValidationError:

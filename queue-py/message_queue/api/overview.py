@@ -11,7 +11,7 @@ while no client is polling.
 import asyncio
 from collections.abc import Callable, Iterable, Mapping
 from heapq import nlargest, nsmallest
-from itertools import islice
+from itertools import batched
 from operator import itemgetter
 from time import monotonic, thread_time
 from typing import Annotated, Any, Literal
@@ -205,9 +205,8 @@ class OverviewHandler:
         overview = Overview([])
         search, sort_key = query.search.casefold(), _SORT_KEYS[query.by]
         counters: dict[str, tuple[int, ...]] = {}
-        stats_iterator = iter(self._local_stats())
         cpu_start_s = thread_time()
-        while chunk := list(islice(stats_iterator, CHUNK_SIZE)):
+        for chunk in batched(self._local_stats(), CHUNK_SIZE, strict=False):
             counters.update((stats["queue"], _get_counters(stats)) for stats in chunk)
             matches = [
                 self._summarize(stats)

@@ -272,7 +272,25 @@ class BlockingMessage(Struct, forbid_unknown_fields=True):
     nack_reason: str | None
 
 
-class QueueStats(Struct, forbid_unknown_fields=True):
+class Placement(Struct, forbid_unknown_fields=True):
+    """The replicas of a partition.
+
+    Attributes:
+        partition: The number of the partition, from 0 to 63. Example: 11
+        owner: The address of the node that leads the partition, or null during an election.
+            Example: "127.0.0.1:8000"
+        replicas: The addresses of the nodes that store the partition. Example: ["127.0.0.1:8000",
+            "127.0.0.1:8001"]
+        epoch: A number that increases with each new owner. Example: 1024
+    """
+
+    partition: Size
+    owner: str | None
+    replicas: list[str]
+    epoch: Size
+
+
+class QueueStats(Placement, forbid_unknown_fields=True):
     """The statistics, settings and placement of a queue.
 
     Attributes:
@@ -296,12 +314,6 @@ class QueueStats(Struct, forbid_unknown_fields=True):
         cause: One sentence with the evident cause of a backlog, or null. The wording can change.
             Example: "No consumer is receiving from this queue."
         settings: The queue's settings.
-        partition: The number of the partition, from 0 to 63. Example: 11
-        owner: The address of the node that leads the partition, or null during an election.
-            Example: "127.0.0.1:8000"
-        replicas: The addresses of the nodes that store the partition. Example: ["127.0.0.1:8000",
-            "127.0.0.1:8001"]
-        epoch: A number that increases with each new owner. Example: 1024
         redrive: For a dead-letter queue, the latest redrive that its current owner has worked on.
             Listings omit this field.
         pending: The number of copies that topics keep for the queue, for example because it is
@@ -320,11 +332,7 @@ class QueueStats(Struct, forbid_unknown_fields=True):
     bytes: Size
     waiting_consumers: Size
     arrived: Size
-    partition: Size
     settings: QueueSettings
-    owner: str | None
-    replicas: list[str]
-    epoch: Size
     redrive: RedriveStats | None = None
     pending: Size | None = None
     blocking_message: BlockingMessage | None = None
@@ -527,24 +535,6 @@ class RingNode(Struct, forbid_unknown_fields=True):
     addr: str
     state: Literal["member", "joining", "leaving"]
     owned: Size
-
-
-class Placement(Struct, forbid_unknown_fields=True):
-    """The replicas of a partition.
-
-    Attributes:
-        partition: The number of the partition, from 0 to 63. Example: 11
-        owner: The address of the node that leads the partition, or null during an election.
-            Example: "127.0.0.1:8000"
-        replicas: The addresses of the nodes that store the partition. Example: ["127.0.0.1:8000",
-            "127.0.0.1:8001"]
-        epoch: A number that increases with each new owner. Example: 1024
-    """
-
-    partition: Size
-    owner: str | None
-    replicas: list[str]
-    epoch: Size
 
 
 class Ring(Struct, forbid_unknown_fields=True):

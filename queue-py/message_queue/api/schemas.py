@@ -39,9 +39,6 @@ from message_queue.vendor.nodekit.http.errors import ApiError
 from message_queue.vendor.nodekit.http.json_body import field_error
 from message_queue.vendor.nodekit.http.request import Request
 
-may_be_deep = json_body.is_too_deep
-
-
 type Visibility = Annotated[int, Meta(ge=0, le=MAX_VISIBILITY_MS)]
 type Delay = Annotated[int, Meta(ge=0, le=MAX_DELAY_MS)]
 type Lifetime = Annotated[int, Meta(ge=1, le=MAX_LIFETIME_MS)]
@@ -61,11 +58,10 @@ type Alternatives = Sequence[Mapping[str, object]]
 """JSON schemas of which a body must match exactly one."""
 
 
-class MessageBody(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
-    """One message of a batch.
+class _MessageOptions(msgspec.Struct, frozen=True, forbid_unknown_fields=True, kw_only=True):
+    """The optional fields of a new message.
 
     Attributes:
-        body: The content, which can be any JSON value. Example: {"resize": "cat.png"}
         headers: Metadata for consumers and for the filters of topics. The values must be JSON
             scalars. Example: {"kind": "image"}
         delay_ms: How long the message stays invisible to consumers. It must be less than `ttl_ms`
@@ -78,7 +74,6 @@ class MessageBody(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
             Example: "customer-4"
     """
 
-    body: msgspec.Raw
     headers: Headers | None = None
     delay_ms: Delay = 0
     priority: Priority = 0
@@ -87,32 +82,26 @@ class MessageBody(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     group_id: Name | None = None
 
 
-class MessagesBody(msgspec.Struct, frozen=True, forbid_unknown_fields=True, kw_only=True):
+class MessageBody(_MessageOptions, frozen=True, forbid_unknown_fields=True):
+    """One message of a batch.
+
+    Attributes:
+        body: The content, which can be any JSON value. Example: {"resize": "cat.png"}
+    """
+
+    body: msgspec.Raw
+
+
+class MessagesBody(_MessageOptions, frozen=True, forbid_unknown_fields=True, kw_only=True):
     """The fields for new messages, with either `body` for one message or `messages` for a batch.
 
     Attributes:
         body: The content, which can be any JSON value. Example: {"resize": "cat.png"}
-        headers: Metadata for consumers and for the filters of topics. The values must be JSON
-            scalars. Example: {"kind": "image"}
-        delay_ms: How long the message stays invisible to consumers. It must be less than `ttl_ms`
-            and, in a produce, than the queue's `retention_ms`. Example: 0
-        priority: Messages with a higher priority are delivered first. Example: 0
-        ttl_ms: How long the message is kept before it expires. Example: 3600000
-        dedupe_id: An idempotency key. A message that repeats it within 5 minutes is not stored.
-            Example: "order-17"
-        group_id: Messages with the same group ID are delivered in order, to one consumer at a time.
-            Example: "customer-4"
         messages: A batch that is stored atomically, in place of all the fields for a single
             message.
     """
 
     body: msgspec.Raw | msgspec.UnsetType = msgspec.UNSET
-    headers: Headers | None = None
-    delay_ms: Delay = 0
-    priority: Priority = 0
-    ttl_ms: Lifetime | None = None
-    dedupe_id: Name | None = None
-    group_id: Name | None = None
     messages: (
         Annotated[list[MessageBody], Meta(min_length=1, max_length=MAX_BATCH)] | msgspec.UnsetType
     ) = msgspec.UNSET
@@ -409,7 +398,7 @@ def decode_json[T](body: bytes, decoder: msgspec.json.Decoder[T]) -> T:
     value = json_body.decode_utf8(body, decoder)
     batch = getattr(value, "messages", None)
     # The messages of a batch are siblings, so their opening braces do not add to the depth.
-    if may_be_deep(body, len(batch) - 1 if type(batch) is list else 0):
+    if json_body.is_too_deep(body, len(batch) - 1 if type(batch) is list else 0):
         raise ApiError(400, "JSON nested too deeply")
     return value
 
@@ -584,7 +573,7 @@ def new_messages(body: MessagesBody) -> tuple[tuple[NewMessage, ...], bool]:
         raise ApiError(
             400, "Invalid field", field="body", detail="Cannot be combined with messages"
         )
-    for field in MessageBody.__struct_fields__[1:]:  # The first one is the body.
+    for field in _MessageOptions.__struct_fields__:
         if getattr(body, field):
             raise ApiError(
                 400, "Invalid field", field=field, detail="Must be set on each message of a batch"

@@ -2,6 +2,7 @@
 
 from msgspec import Struct
 
+from message_queue.metrics import Counters
 from message_queue.vendor.nodekit.lifecycle.facts import DirectoryStatus
 
 
@@ -74,60 +75,14 @@ class NodeStatus(Struct):
     lagging: list[int]
 
 
-class NodeMetrics(Struct):
+class NodeMetrics(Counters):
     """The counters of one node, since its start.
 
     Attributes:
-        requests: HTTP requests and stream items. Example: 2900
-        errors: Responses with a status of 400 or above. Example: 3
-        messages_produced: Messages stored in queues. Example: 950
-        messages_published: Messages published to topics. Example: 40
-        copies_dropped: Copies of published messages that never reached their queue, because they
-            expired, or because of a purge, an unsubscribe or a deletion. Example: 0
-        messages_delivered: Deliveries. Example: 940
-        messages_redelivered: Deliveries of messages that had been delivered before. Example: 4
-        messages_acked: Acknowledged messages. Example: 936
-        messages_dead_lettered: Messages moved to a dead-letter queue. Example: 1
-        messages_expired: Messages that a TTL or a retention period removed. Example: 0
-        messages_purged: Messages that a purge or the deletion of their queue removed. Example: 0
-        operations_forwarded: Operations forwarded to another node. Example: 600
-        damaged_records: Records that could not be read from disk. Example: 0
-        damaged_segments: Files of the log that were found damaged or missing. Example: 0
-        disk_impaired: 1 while this node's disk is full, failing or stalled. Example: 0
-        partitions_repairing: Partitions that this node has yet to copy from its peers. Example: 0
-        memory_used_bytes: The estimated memory that messages use. Example: 28500
-        memory_limit_bytes: The usage above which the largest queues reject new messages. Example:
-            402653184
-        peer_frames_sent: Frames sent to peers. Example: 5200
-        peer_messages_sent: Messages sent to peers. Example: 6100
-        peer_messages_dropped: Messages for peers that were dropped. Example: 0
-        peers_connected: The current number of connected peers. Example: 2
         replication: The number of replication events of each kind. Example: {"elected": 21}
         latency_ms: Percentiles of the time from the arrival of a write to its commit. Example:
             {"stored": {"p50": 1.2, "p95": 2.5, "p99": 4.0}}
     """
 
-    requests: int
-    errors: int
-    messages_produced: int
-    messages_published: int
-    copies_dropped: int
-    messages_delivered: int
-    messages_redelivered: int
-    messages_acked: int
-    messages_dead_lettered: int
-    messages_expired: int
-    messages_purged: int
-    operations_forwarded: int
-    damaged_records: int
-    damaged_segments: int
-    disk_impaired: int
-    partitions_repairing: int
-    memory_used_bytes: int
-    memory_limit_bytes: int
-    peer_frames_sent: int
-    peer_messages_sent: int
-    peer_messages_dropped: int
-    peers_connected: int
     replication: dict[str, int]
     latency_ms: dict[str, dict[str, float]]

@@ -594,6 +594,20 @@ def last_seq(entry: LogEntry) -> int:
     return entry.seq
 
 
+def count_put_bytes(message: PeerMessage) -> int:
+    """Return the total size of the metas and bodies in a message."""
+    size = 0
+    if type(message) is Append:
+        for entry in message.entries:
+            if type(entry) is Put:
+                size += len(entry.meta) + len(entry.body)
+            elif type(entry) is Puts:
+                size += len(entry.meta) + len(entry.bodies)
+    elif type(message) is Copies:
+        size = sum(len(copy.meta) + len(copy.body) for copy in message.copies)
+    return size
+
+
 def sizes_of(puts: Puts) -> array[int]:
     """Return the size of each body in a run."""
     sizes = array(_SIZE_TYPECODE)

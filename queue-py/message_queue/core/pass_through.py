@@ -8,7 +8,7 @@ To add a field, such as `sender`:
 1. Append `sender: bytes | None` to `PassThrough`. The value is encoded JSON.
 2. Append it with the default `None` to the peer format `NewMessage` and the stored format
    `MessageMeta`. The node does not start while these three differ.
-3. Accept it in `MessageBody`, `MessagesBody` and `_build_message` of `api/schemas.py`.
+3. Accept it in `_MessageOptions` and `_build_message` of `api/schemas.py`.
 4. Convert it from and to JSON in `node/rendering.py`, `core/backup_records.py` and
    `sqs/move_tasks.py`. Each of them raises an error until it handles the field. Add the field to
    `_TEXT_DECODERS` in `api/backup.py`, so that a restore validates it.

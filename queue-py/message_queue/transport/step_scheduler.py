@@ -10,7 +10,7 @@ through four processes, and an extra iteration in each of them adds directly to 
 
 import asyncio
 from collections.abc import AsyncIterator, Callable, Iterable
-from itertools import islice
+from itertools import batched
 
 CHUNK_SIZE = 100
 
@@ -21,21 +21,18 @@ class StepScheduler:
     Callbacks that are added outside a step run in the next event loop iteration.
     """
 
-    __slots__ = ("_callbacks", "_in_step", "_loop", "sender")
+    __slots__ = ("_callbacks", "_in_step", "sender")
 
     def __init__(self) -> None:
         self.sender: object = None
         """The stream whose operations are being started, or None for any other operation."""
         self._callbacks: list[Callable[[], None]] = []
         self._in_step = False
-        self._loop: asyncio.AbstractEventLoop | None = None
 
     def at_end(self, callback: Callable[[], None]) -> None:
         """Run `callback` once, when the current step ends."""
         if not self._in_step and not self._callbacks:
-            if self._loop is None:
-                self._loop = asyncio.get_running_loop()
-            self._loop.call_soon(self.end)
+            asyncio.get_running_loop().call_soon(self.end)
         self._callbacks.append(callback)
 
     def step[*Ts](self, function: Callable[[*Ts], None], *args: *Ts) -> None:
@@ -59,9 +56,8 @@ class StepScheduler:
                 callback()
 
 
-async def iter_chunks[T](items: Iterable[T]) -> AsyncIterator[list[T]]:
+async def iter_chunks[T](items: Iterable[T]) -> AsyncIterator[tuple[T, ...]]:
     """Yield `items` in chunks, one per event loop iteration, so that other tasks can run."""
-    iterator = iter(items)
-    while chunk := list(islice(iterator, CHUNK_SIZE)):
+    for chunk in batched(items, CHUNK_SIZE, strict=False):
         yield chunk
         await asyncio.sleep(0)

@@ -57,7 +57,7 @@ class FakeNode:
 
     def __init__(self) -> None:
         self.operations: list[Operation] = []
-        self.metrics = Metrics()
+        self.metrics = Metrics.zero()
         self.waiting: asyncio.Queue[Callable[[Response], None]] = asyncio.Queue()
         self.leased = 0
         """Number of deliveries that were not undone."""

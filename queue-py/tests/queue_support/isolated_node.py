@@ -23,7 +23,7 @@ async def open_node(
     lifecycle = ClosedDirectory(config, None).lifecycle
     lifecycle.update(Inspection(Condition.INTACT))
     recovered = read_log(data_dir.path / "log")
-    node = QueueNode(config, assignment, Metrics(), EventHub(), data_dir, lifecycle, recovered)
+    node = QueueNode(config, assignment, Metrics.zero(), EventHub(), data_dir, lifecycle, recovered)
     await node.open()
     return node
 

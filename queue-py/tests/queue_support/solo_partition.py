@@ -127,7 +127,9 @@ class SoloNode:
             assert not part.missing
             assert not machine.restore_chunk(part, self.now_ms)
         machine.restore_leases(b"", self.now_ms)
-        leader = self.leaders[partition] = PartitionLeader(machine, self.store, self, Metrics())
+        leader = self.leaders[partition] = PartitionLeader(
+            machine, self.store, self, Metrics.zero()
+        )
         leader.resume(settings)
         return leader
 

@@ -6,7 +6,11 @@ A disk is *stalled* if a write or a read has taken 1 s. Its node then hands over
 import logging
 from typing import Final
 
-from message_queue.core.messages import Append, Copies, DiskState, PeerMessage, Put, Puts
+from message_queue.core.messages import (
+    DiskState,
+    PeerMessage,
+    count_put_bytes,
+)
 from message_queue.metrics import Metrics
 from message_queue.storage.disk_space import WriteBlockReason
 from message_queue.storage.store import Store
@@ -90,7 +94,7 @@ class DiskMonitor:
         """
         space, total_bytes, storable = self._store.log.space, 0, []
         for message in messages:
-            size = _count_body_bytes(message)
+            size = count_put_bytes(message)
             if not size or space.has_space_for_replication(total_bytes + size):
                 total_bytes += size
                 storable.append(message)
@@ -117,16 +121,3 @@ class DiskMonitor:
         else:
             detail = f"{directory} has no space for new messages"
         return f"{self.problem}: {detail}. The other replicas take over if their disks work."
-
-
-def _count_body_bytes(message: PeerMessage) -> int:
-    size = 0
-    if type(message) is Append:
-        for entry in message.entries:
-            if type(entry) is Put:
-                size += len(entry.meta) + len(entry.body)
-            elif type(entry) is Puts:
-                size += len(entry.meta) + len(entry.bodies)
-    elif type(message) is Copies:
-        size = sum(len(copy.meta) + len(copy.body) for copy in message.copies)
-    return size

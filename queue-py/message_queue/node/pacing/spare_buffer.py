@@ -20,10 +20,8 @@ from message_queue.core.messages import (
     AppendReply,
     LogEntry,
     PeerMessage,
-    Put,
-    Puts,
+    count_put_bytes,
     last_seq,
-    seq_count,
 )
 
 CHECK_INTERVAL_S: Final = 0.01
@@ -80,7 +78,8 @@ class SpareBuffer:
             if type(message) is Append and peer in spare:
                 delayed.setdefault(peer, []).append(message)
                 self._recent[message.partition] = message
-                self._delayed_bytes += _estimate_bytes(message)
+                records = last_seq(message.entries[-1]) + 1 - message.entries[0].seq
+                self._delayed_bytes += count_put_bytes(message) + RECORD_BYTES * records
                 continue
             if peer in delayed and type(message) is not AppendReply:
                 urgent += [(peer, append) for append in merge_appends(delayed.pop(peer))]
@@ -137,15 +136,3 @@ def merge_appends(appends: Sequence[Append]) -> Iterator[Append]:
         merged[key] = list(append.entries)
     for key, entries in merged.items():
         yield Append(*key, tuple(entries))
-
-
-def _estimate_bytes(append: Append) -> int:
-    size = 0
-    for entry in append.entries:
-        if type(entry) is Put:
-            size += len(entry.meta) + len(entry.body) + RECORD_BYTES
-        elif type(entry) is Puts:
-            size += len(entry.meta) + len(entry.bodies) + RECORD_BYTES * seq_count(entry)
-        else:
-            size += RECORD_BYTES
-    return size

@@ -32,7 +32,7 @@ import logging
 from collections import deque
 from collections.abc import Awaitable, Callable, Iterable, Mapping, Sequence
 from itertools import zip_longest
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, Annotated
 
 import msgspec
 from msgspec.structs import replace
@@ -97,23 +97,22 @@ _IN_FLIGHT = error_response(
 
 
 class Provenance(msgspec.Struct, frozen=True, omit_defaults=True):
-    """The source of a dead letter and the reason for its move, as shown to consumers."""
+    """The source of a dead letter and the reason for its move, as shown to consumers.
 
-    source_id: str
-    source: str
-    reason: str
+    A topic's copy that is not a dead letter has only `topic`.
+    """
+
+    source_id: str = ""
+    source: str = ""
+    reason: str = ""
     deliveries: int = 0
-    priority: int = 0
+    priority: Annotated[int, msgspec.Meta(ge=0, le=9)] = 0
     group_id: str | None = None
     """Set only by earlier releases, whose dead letters had no group of their own."""
     topic: str | None = None
     """The topic to which the original message was published, if any."""
     nack_reason: str = ""
     """The last reason that a nack gave, if any."""
-
-
-class _TopicProvenance(msgspec.Struct):
-    topic: str | None = None
 
 
 class DeadLetterMove(msgspec.Struct, frozen=True, array_like=True):
@@ -159,7 +158,6 @@ class RedriveTask(msgspec.Struct, frozen=True, array_like=True):
 
 
 _provenance_decoder = msgspec.json.Decoder(Provenance)
-_topic_decoder = msgspec.json.Decoder(_TopicProvenance)
 _move_decoder = msgspec.msgpack.Decoder(DeadLetterMove)
 _redrive_decoder = msgspec.msgpack.Decoder(RedriveTask)
 
@@ -289,7 +287,7 @@ class DeadLetterMover:
 
     def _dead_letter(self, entry: MessageEntry, body: bytes) -> NewMessage:
         source_id = self._id_of(entry)
-        topic = _topic_decoder.decode(b"{%b}" % (entry.pass_through.provenance or b"")).topic
+        topic = _provenance_decoder.decode(b"{%b}" % (entry.pass_through.provenance or b"")).topic
         provenance = Provenance(
             source_id,
             entry.queue,
@@ -593,9 +591,10 @@ def _select_batch(entries: Iterable[MessageEntry], queue: str) -> list[MessageEn
 def decode_provenance(text: bytes | None) -> Provenance | None:
     """Return the provenance of a dead letter, or None if a client produced the message directly."""
     try:
-        return _provenance_decoder.decode(b"{%b}" % (text or b""))
+        provenance = _provenance_decoder.decode(b"{%b}" % (text or b""))
     except msgspec.MsgspecError:
         return None
+    return provenance if provenance.source_id and provenance.source and provenance.reason else None
 
 
 async def produce_leading(

@@ -8,9 +8,9 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from message_queue.api.schemas import ProduceBody, decode_json, may_be_deep
+from message_queue.api.schemas import ProduceBody, decode_json
 from message_queue.vendor.nodekit.http.errors import ApiError
-from message_queue.vendor.nodekit.http.json_body import MAX_DEPTH
+from message_queue.vendor.nodekit.http.json_body import MAX_DEPTH, is_too_deep
 
 _produce_decoder = msgspec.json.Decoder(ProduceBody)
 _texts = st.text('[]{}"\\,:ab', max_size=6)
@@ -39,13 +39,13 @@ def nest(value: Any, levels: int) -> Any:
 @given(values=st.lists(_values, max_size=5), levels=st.integers(MAX_DEPTH - 8, 70))
 def test_depth_check_matches_actual_depth(values: list[Any], levels: int) -> None:
     value = [nest(values, levels), [[]] * MAX_DEPTH]
-    assert may_be_deep(json.dumps(value).encode()) == (depth(value) > MAX_DEPTH)
+    assert is_too_deep(json.dumps(value).encode()) == (depth(value) > MAX_DEPTH)
 
 
 def test_depth_check_distinguishes_wide_from_deep_batches() -> None:
     shallow_messages = [{"body": {"a": [1, "]]", {"b": '\\"}'}]}} for _ in range(100)]
     text = json.dumps({"queue": "q", "messages": shallow_messages}).encode()
-    assert not may_be_deep(text)
+    assert not is_too_deep(text)
     decode_json(text, _produce_decoder)
     for levels, is_rejected in ((50, False), (80, True)):
         messages = [*shallow_messages, {"body": nest(["]" * 100], levels)}]

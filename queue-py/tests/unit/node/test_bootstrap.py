@@ -141,7 +141,7 @@ async def test_join_is_retried_until_admitted(tmp_path: Path) -> None:
         return RingAssignment(3, "c", FOUR_NODES)
 
     member = HttpServer("queue")
-    member.serve(Api("queue", (route(None, admit_on_second_try),), Metrics()))
+    member.serve(Api("queue", (route(None, admit_on_second_try),), Metrics.zero()))
     with socket.create_server(("127.0.0.1", 0)) as listener:
         await member.listen(listener, None)
         port = listener.getsockname()[1]

@@ -76,7 +76,7 @@ class FakeCluster:
         self.in_transit: list[tuple[int, NodeMessage]] = []
         self.statuses: dict[int, int] = {}
         """The response status of each produce, by message number."""
-        self.position, self.incarnation, self.metrics = LOCAL, 1, Metrics()
+        self.position, self.incarnation, self.metrics = LOCAL, 1, Metrics.zero()
         self.peers = PeerTable({}, {REMOTE: "there:1"})
         self.begin = self.local.begin
         self.router = Router(self)

@@ -32,7 +32,7 @@ class Endpoint:
         self.left_notices: list[int] = []
         self.departed: set[int] = set()
         self.possibly_new: set[int] = set()
-        self.metrics = Metrics()
+        self.metrics = Metrics.zero()
         secret = overrides.pop("secret", None)
         hello = {
             "position": position,
