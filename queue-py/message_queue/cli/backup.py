@@ -47,26 +47,19 @@ _RANDOM_BITS: Final = 30
 _CHECK_BITS: Final = 22
 
 
-class _Cluster:
-    """The requests of one backup or restore."""
-
-    def __init__(self, urls: tuple[str, ...], token: Token | None) -> None:
-        self._urls = urls
-        self._token = token
-
-    async def request(self, method: str, path: str, **options: Any) -> Any:
-        """Send a request. Retry it for up to `OUTAGE_TIMEOUT_S`, unless it may still run."""
-        deadline_s = time.monotonic() + OUTAGE_TIMEOUT_S
-        tls = commands.tls_context()
-        while True:
-            try:
-                return await admin_client.request(
-                    self._urls, method, path, token=self._token, tls=tls, **options
-                )
-            except admin_client.UnavailableError as error:
-                if not error.definite or time.monotonic() > deadline_s:
-                    raise
-            await asyncio.sleep(RETRY_S)
+async def _request(
+    url: tuple[str, ...], token: Token | None, method: str, path: str, **options: Any
+) -> Any:
+    """Send a request. Retry it for up to `OUTAGE_TIMEOUT_S`, unless it may still run."""
+    deadline_s = time.monotonic() + OUTAGE_TIMEOUT_S
+    tls = commands.tls_context()
+    while True:
+        try:
+            return await admin_client.request(url, method, path, token=token, tls=tls, **options)
+        except admin_client.UnavailableError as error:
+            if not error.definite or time.monotonic() > deadline_s:
+                raise
+        await asyncio.sleep(RETRY_S)
 
 
 @main.command(short_help="Save all queues, topics and messages to a file.")
@@ -101,12 +94,11 @@ def backup(url: tuple[str, ...], token: Token | None, force: bool, file: str) ->
         commands.fail(f"{file} exists: choose another name, or replace a file with --force", 1)
 
     async def save(writer: BackupWriter, total: int) -> None:
-        cluster = _Cluster(url, token)
         query: dict[str, str] = {}
         with progress.bar("Saving") as update, SpooledTemporaryFile(MAX_HELD_BYTES) as spool:
             merger = PageMerger(spool)
             while True:
-                body = await cluster.request("GET", "/admin/backup", query=query)
+                body = await _request(url, token, "GET", "/admin/backup", query=query)
                 page = msgspec.convert(body, BackupPage, str_keys=True)
                 for record in merger.add(page):
                     writer.write(record)
@@ -212,7 +204,6 @@ def restore(
 
     async def load(source: BinaryIO, contents: Contents) -> int:
         run_number = run or _run_number(1 + secrets.randbits(_RANDOM_BITS), contents)
-        cluster = _Cluster(url, token)
         terminal.echo(
             f"If this restore is interrupted, repeat it with --resume {run_number}.", error=True
         )
@@ -220,7 +211,7 @@ def restore(
         with progress.bar("Restoring") as update:
             for batch in _batches(source, contents):
                 body = {"run": run_number, "offset": offset, "records": msgspec.to_builtins(batch)}
-                result = await cluster.request("POST", "/admin/restore", body=body)
+                result = await _request(url, token, "POST", "/admin/restore", body=body)
                 expired += result["expired"]
                 for kept in msgspec.convert(result.get("kept_retentions", []), list[KeptRetention]):
                     terminal.echo(terminal.escape(f"warning: {kept}"), error=True)

@@ -244,13 +244,12 @@ def from_stats(stats: Mapping[str, Any], region: str) -> dict[str, str]:
 
 def select(attributes: Mapping[str, str], names: Sequence[str]) -> dict[str, str]:
     """Return the attributes listed in `names`. Raise `SqsError` for an unknown name."""
-    requested = frozenset(names)
     for name in names:
         if name != "All" and name not in KNOWN_ATTRIBUTES:
             raise unknown_attribute(name)
-    if "All" in requested:
+    if "All" in names:
         return dict(attributes)
-    return {name: value for name, value in attributes.items() if name in requested}
+    return {name: value for name, value in attributes.items() if name in names}
 
 
 def find_conflict(attributes: Mapping[str, str], existing: Mapping[str, str]) -> str | None:

@@ -5,7 +5,7 @@ A batch has up to ten entries with distinct IDs. Each entry succeeds or fails in
 
 import re
 from collections.abc import Iterable, Sequence
-from typing import Final, Protocol
+from typing import Final
 
 from msgspec import Struct
 
@@ -14,20 +14,6 @@ from message_queue.sqs.messages import MAX_MESSAGE_BYTES
 
 MAX_ENTRIES: Final = 10
 _ID: Final = re.compile(r"[A-Za-z0-9_-]{1,80}", re.ASCII)
-
-
-class BatchEntry(Protocol):
-    """An entry of a batch request."""
-
-    @property
-    def Id(self) -> str:
-        """The ID that the client chose for this entry."""
-
-
-class SuccessEntry(Struct):
-    """The result of an entry that succeeded."""
-
-    Id: str
 
 
 class ErrorEntry(Struct):
@@ -42,7 +28,7 @@ class ErrorEntry(Struct):
 class BatchResult(Struct):
     """The response to a batch action."""
 
-    Successful: Sequence[Struct]
+    Successful: Sequence[object]
     Failed: Sequence[ErrorEntry]
 
 
@@ -58,28 +44,27 @@ def check_total_size(sizes: Iterable[int], max_bytes: int = MAX_MESSAGE_BYTES) -
         raise batch_too_long(max_bytes, size)
 
 
-def check_entries(entries: Sequence[BatchEntry], action: str) -> None:
+def check_entries(ids: Sequence[str], action: str) -> None:
     """Raise `SqsError` if a batch is empty or too large, or has invalid or duplicate IDs."""
-    if not entries:
+    if not ids:
         raise SqsError(
             "EmptyBatchRequest",
             f"There should be at least one {action}BatchRequestEntry in the request.",
         )
-    for entry in entries:
-        if _ID.fullmatch(entry.Id) is None:
+    for entry_id in ids:
+        if _ID.fullmatch(entry_id) is None:
             raise SqsError(
                 "InvalidBatchEntryId",
                 "A batch entry id can only contain alphanumeric characters, hyphens and "
                 "underscores. It can be at most 80 letters long.",
             )
     seen: set[str] = set()
-    for entry in entries:
-        if entry.Id in seen:
-            raise SqsError("BatchEntryIdsNotDistinct", f"Id {entry.Id} repeated.")
-        seen.add(entry.Id)
-    if len(entries) > MAX_ENTRIES:
+    for entry_id in ids:
+        if entry_id in seen:
+            raise SqsError("BatchEntryIdsNotDistinct", f"Id {entry_id} repeated.")
+        seen.add(entry_id)
+    if len(ids) > MAX_ENTRIES:
         raise SqsError(
             "TooManyEntriesInBatchRequest",
-            f"Maximum number of entries per request are {MAX_ENTRIES}. You have sent "
-            f"{len(entries)}.",
+            f"Maximum number of entries per request are {MAX_ENTRIES}. You have sent {len(ids)}.",
         )

@@ -13,7 +13,7 @@ from time import time
 from typing import Any, Final
 
 import msgspec
-from msgspec import UNSET, Struct, UnsetType
+from msgspec import Struct
 
 from message_queue.core.delivery.message import DEAD_SUFFIX
 from message_queue.core.operations import Consume, NewMessage, QueuePatterns, Redrive, Settle
@@ -23,6 +23,7 @@ from message_queue.core.pass_through import (
 from message_queue.node.partition.dead_letters import produce_leading
 from message_queue.node.service import NodeService
 from message_queue.sqs import attributes
+from message_queue.sqs.action_group import ActionGroup
 from message_queue.sqs.errors import (
     SqsError,
     check_range,
@@ -73,20 +74,6 @@ class MoveTask(Struct, omit_defaults=True):
     updated_ms: int = msgspec.field(default=0, name="told_ms")
 
 
-class MoveTaskResult(Struct):
-    """An entry in the response to `ListMessageMoveTasks`."""
-
-    Status: str
-    SourceArn: str
-    ApproximateNumberOfMessagesMoved: int
-    ApproximateNumberOfMessagesToMove: int
-    StartedTimestamp: int
-    TaskHandle: str | UnsetType = UNSET
-    DestinationArn: str | UnsetType = UNSET
-    MaxNumberOfMessagesPerSecond: int | UnsetType = UNSET
-    FailureReason: str | UnsetType = UNSET
-
-
 class TaskHandle(Struct):
     """The decoded contents of a task handle."""
 
@@ -98,12 +85,11 @@ _decode_tasks: Final = msgspec.json.Decoder(list[MoveTask]).decode
 _decode_handle: Final = msgspec.json.Decoder(TaskHandle).decode
 
 
-class MoveTaskActions:
+class MoveTaskActions(ActionGroup):
     """Handlers for the move task actions."""
 
     def __init__(self, service: NodeService, cache: QueueCache) -> None:
-        self._service = service
-        self._cache = cache
+        super().__init__(service, cache)
         self._running: set[asyncio.Task[None]] = set()
 
     async def start(self, request: SqsRequest, params: StartMessageMoveTask) -> None:
@@ -332,15 +318,19 @@ def _encode_handle(queue: str, task: MoveTask) -> str:
     return urlsafe_b64encode(encode(TaskHandle(task.id, queue))).decode()
 
 
-def _task_result(queue: str, task: MoveTask, region: str) -> MoveTaskResult:
-    return MoveTaskResult(
-        task.status,
-        arn(queue, region),
-        task.moved,
-        task.to_move,
-        task.started_ms,
-        _encode_handle(queue, task) if task.status == "RUNNING" else UNSET,
-        arn(task.destination, region) if task.destination else UNSET,
-        task.rate or UNSET,
-        task.reason or UNSET,
-    )
+def _task_result(queue: str, task: MoveTask, region: str) -> dict[str, object]:
+    """Return an entry of the response to `ListMessageMoveTasks`."""
+    optional = {
+        "TaskHandle": task.status == "RUNNING" and _encode_handle(queue, task),
+        "DestinationArn": task.destination and arn(task.destination, region),
+        "MaxNumberOfMessagesPerSecond": task.rate,
+        "FailureReason": task.reason,
+    }
+    return {
+        "Status": task.status,
+        "SourceArn": arn(queue, region),
+        "ApproximateNumberOfMessagesMoved": task.moved,
+        "ApproximateNumberOfMessagesToMove": task.to_move,
+        "StartedTimestamp": task.started_ms,
+        **{name: value for name, value in optional.items() if value},
+    }

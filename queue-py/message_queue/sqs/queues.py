@@ -8,8 +8,8 @@ import msgspec
 
 from message_queue.core.delivery.message import Settings, default_settings
 from message_queue.core.operations import Purge
-from message_queue.node.service import NodeService
 from message_queue.sqs import attributes, protections
+from message_queue.sqs.action_group import ActionGroup
 from message_queue.sqs.errors import (
     SqsError,
     check_range,
@@ -20,7 +20,6 @@ from message_queue.sqs.errors import (
 )
 from message_queue.sqs.messages import arn
 from message_queue.sqs.paging import split_page
-from message_queue.sqs.queue_cache import QueueCache
 from message_queue.sqs.request import SqsRequest
 from message_queue.sqs.schemas import (
     CreateQueue,
@@ -37,12 +36,8 @@ from message_queue.sqs.schemas import (
 MAX_LIST_RESULTS: Final = 1000
 
 
-class QueueActions:
+class QueueActions(ActionGroup):
     """Handlers for the actions that manage queues."""
-
-    def __init__(self, service: NodeService, cache: QueueCache) -> None:
-        self._service = service
-        self._cache = cache
 
     async def create(self, request: SqsRequest, params: CreateQueue) -> None:
         """Handle `CreateQueue`. It also succeeds if the queue exists with equal attributes."""
@@ -193,15 +188,10 @@ class QueueActions:
 
     # --- Purging and deleting ---------------------------------------------------------------------
 
-    async def purge(self, request: SqsRequest, params: QueueParams) -> None:
-        """Handle `PurgeQueue`."""
-        await self._purge(request, params, delete=False)
-
-    async def delete(self, request: SqsRequest, params: QueueParams) -> None:
-        """Handle `DeleteQueue`."""
-        await self._purge(request, params, delete=True)
-
-    async def _purge(self, request: SqsRequest, params: QueueParams, *, delete: bool) -> None:
+    async def purge(
+        self, request: SqsRequest, params: QueueParams, *, delete: bool = False
+    ) -> None:
+        """Handle `PurgeQueue`, or with `delete`, `DeleteQueue`."""
         queue = request.queue_name(params.QueueUrl)
         await self._cache.stats(queue)
         require_ok(await self._service.execute(Purge(queue, delete)))

@@ -24,11 +24,11 @@ from message_queue.core.operations import (
 )
 from message_queue.core.placement.ring import partition_of
 from message_queue.node.responses import NODE_STOPPING, ONE_ACKED
-from message_queue.node.service import NodeService, poll
+from message_queue.node.service import poll
+from message_queue.sqs.action_group import ActionGroup
 from message_queue.sqs.batches import (
     BatchResult,
     ErrorEntry,
-    SuccessEntry,
     check_entries,
     error_entry,
 )
@@ -48,7 +48,6 @@ from message_queue.sqs.messages import (
     decode_deliveries,
     to_sqs_message,
 )
-from message_queue.sqs.queue_cache import QueueCache
 from message_queue.sqs.request import PendingAction, SqsRequest
 from message_queue.sqs.schemas import (
     ChangeMessageVisibility,
@@ -94,12 +93,8 @@ def parse_handle(text: str, queue: str) -> ReceiptHandle:
     return ReceiptHandle(parsed_id.partition, parsed_id.lsn, receipt)
 
 
-class ReceiveActions:
+class ReceiveActions(ActionGroup):
     """Handlers for the actions that consumers use."""
-
-    def __init__(self, service: NodeService, cache: QueueCache) -> None:
-        self._service = service
-        self._cache = cache
 
     # --- Receiving --------------------------------------------------------------------------------
 
@@ -175,7 +170,7 @@ class ReceiveActions:
     async def delete_batch(self, request: SqsRequest, params: DeleteMessageBatch) -> None:
         """Handle `DeleteMessageBatch`."""
         queue = await self._require_queue(request.queue_name(params.QueueUrl))
-        check_entries(params.Entries, "DeleteMessage")
+        check_entries([entry.Id for entry in params.Entries], "DeleteMessage")
         outcomes: dict[str, ErrorEntry | None] = {}
         valid_entries: list[tuple[DeleteEntry, ReceiptHandle]] = []
         for entry in params.Entries:
@@ -206,7 +201,7 @@ class ReceiveActions:
     ) -> None:
         """Handle `ChangeMessageVisibilityBatch`."""
         queue = await self._require_queue(request.queue_name(params.QueueUrl))
-        check_entries(params.Entries, "ChangeMessageVisibility")
+        check_entries([entry.Id for entry in params.Entries], "ChangeMessageVisibility")
         errors = await asyncio.gather(
             *(
                 self._extend(queue, entry.ReceiptHandle, entry.VisibilityTimeout)
@@ -356,6 +351,6 @@ def _bad_handle_entry(entry_id: str, handle: str) -> ErrorEntry:
 
 def _batch_result(outcomes: Mapping[str, ErrorEntry | None]) -> BatchResult:
     return BatchResult(
-        [SuccessEntry(entry_id) for entry_id, error in outcomes.items() if error is None],
+        [{"Id": entry_id} for entry_id, error in outcomes.items() if error is None],
         [error for error in outcomes.values() if error is not None],
     )

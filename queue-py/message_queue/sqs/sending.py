@@ -9,7 +9,7 @@ from msgspec import UNSET, Struct, UnsetType
 
 from message_queue.core.ids import message_uuid
 from message_queue.core.operations import Produce, Response
-from message_queue.node.service import NodeService
+from message_queue.sqs.action_group import ActionGroup
 from message_queue.sqs.batches import (
     BatchResult,
     ErrorEntry,
@@ -25,7 +25,6 @@ from message_queue.sqs.messages import (
     prepare_message,
     sequence_number,
 )
-from message_queue.sqs.queue_cache import QueueCache
 from message_queue.sqs.request import PendingAction, SqsRequest
 from message_queue.sqs.schemas import SendMessage, SendMessageBatch
 
@@ -43,19 +42,8 @@ class SendResult(Struct, gc=False):
     Id: str | UnsetType = UNSET
 
 
-class _Ids(Struct):
-    ids: list[str]
-
-
-_decode_ids: Final = msgspec.json.Decoder(_Ids).decode
-
-
-class SendActions:
+class SendActions(ActionGroup):
     """Handlers for the actions that producers use."""
-
-    def __init__(self, service: NodeService, cache: QueueCache) -> None:
-        self._service = service
-        self._cache = cache
 
     def send(self, request: SqsRequest, params: SendMessage) -> PendingAction | None:
         """Handle `SendMessage`. Return a coroutine if the queue's options are not cached."""
@@ -78,7 +66,7 @@ class SendActions:
         """Handle `SendMessageBatch`. The valid entries are stored atomically."""
         queue = request.queue_name(params.QueueUrl)
         options = self._cache.get(queue) or await self._cache.fetch(queue)
-        check_entries(params.Entries, "SendMessage")
+        check_entries([entry.Id for entry in params.Entries], "SendMessage")
         check_total_size(
             len(entry.MessageBody.encode()) + attributes_size(entry.MessageAttributes)
             for entry in params.Entries
@@ -117,7 +105,7 @@ def _batch_result(
 ) -> BatchResult:
     results = []
     for (entry_id, prepared), message_id in zip(
-        valid_entries, _decode_ids(response.body).ids, strict=True
+        valid_entries, msgspec.json.decode(response.body)["ids"], strict=True
     ):
         result = _send_result(prepared, message_id, is_fifo)
         result.Id = entry_id

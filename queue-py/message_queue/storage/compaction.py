@@ -210,7 +210,7 @@ class Compactor:
         instead and return False, because acks need the space. Raise OSError if a write fails.
         """
         size = self._snapshot_size(self._index.count())
-        if self._log.block_reason is not None or not self._log.space.has_space(size):
+        if self._log.space.block_reason is not None or not self._log.space.has_space(size):
             await self.drop_snapshot()
             return False
         temp_path = self._path.with_suffix(".new")
@@ -271,7 +271,7 @@ class Compactor:
         return min(live.bytes, self._log.sizes[segment]) if live is not None else 0
 
     def _is_compaction_due(self) -> bool:
-        is_full = self._log.block_reason is WriteBlockReason.FULL
+        is_full = self._log.space.block_reason is WriteBlockReason.FULL
         if self._retry is not None:
             retry_s, put_count = self._retry
             has_new_garbage = is_full and self._index.count() < put_count
@@ -295,7 +295,7 @@ class Compactor:
         """Return whether a round should close the open segment before it is full."""
         sizes = self._log_sizes
         is_idle = len(sizes) == IDLE_CHECKS and 0 <= sizes[-1] - sizes[0] < _MAX_IDLE_WRITE_BYTES
-        is_full = self._log.block_reason is WriteBlockReason.FULL
+        is_full = self._log.space.block_reason is WriteBlockReason.FULL
         return is_idle or is_full or self._log.segment in self._quarantine
 
     async def _compact_and_assess(self) -> None:
@@ -341,7 +341,7 @@ class Compactor:
         size, live_bytes = self._log.sizes[segment], self._live_bytes(segment)
         if segment in self._quarantine:
             return True
-        if self._log.block_reason is WriteBlockReason.FULL:
+        if self._log.space.block_reason is WriteBlockReason.FULL:
             return live_bytes < MIN_LIVE_FRACTION_WHEN_FULL * size
         return live_bytes < MIN_LIVE_FRACTION * size or size * 2 < self._log.space.segment_bytes
 

@@ -45,7 +45,7 @@ from aiofiles.threadpool.binary import AsyncFileIO
 from msgspec import Struct
 
 from message_queue.storage import segments
-from message_queue.storage.disk_space import RESERVE_BYTES, DiskSpace, WriteBlockReason
+from message_queue.storage.disk_space import RESERVE_BYTES, DiskSpace
 from message_queue.storage.extent import ExtentRecorder
 from message_queue.storage.segments import (
     HEADER,
@@ -349,11 +349,6 @@ class SegmentLog[T]:
         """Keep the next writes off the event loop, because the disk is slow."""
         self._threaded_batches_left = THREADED_BATCHES
 
-    @property
-    def block_reason(self) -> WriteBlockReason | None:
-        """The reason why the disk accepts no new messages, or None if it does."""
-        return self.space.block_reason
-
     async def close(self) -> None:
         """Write and sync the waiting records, then stop. Do not wait for a full disk to recover."""
         self._closing = True
@@ -655,7 +650,7 @@ class SegmentLog[T]:
                 await asyncio.sleep(next_poll_s(SPACE_CHECK_INTERVAL_S))
             # Other programs can fill the disk too, but an idle log need not notice quickly.
             now_s, busy = asyncio.get_running_loop().time(), batches_at_check != self.batches
-            blocked = self.block_reason is not None
+            blocked = self.space.block_reason is not None
             pause_s = SPACE_CHECK_INTERVAL_S if busy or blocked else 10 * SPACE_CHECK_INTERVAL_S
             if now_s - checked_s >= pause_s:
                 checked_s, batches_at_check = now_s, self.batches

@@ -149,11 +149,10 @@ def decode(payload: bytes | memoryview) -> LogRecord | Moved:
 class RecordPuts:
     """The puts of one record, which can be looked up by LSN in O(log runs)."""
 
-    __slots__ = ("_ends", "_firsts", "_runs")
+    __slots__ = ("_ends", "_runs")
 
     def __init__(self, record: LogRecord | Moved) -> None:
         self._runs = sorted(stored_runs(record), key=_first)
-        self._firsts = [run.first for run in self._runs]
         self._ends: list[list[int] | None] = [None] * len(self._runs)
         """For each run, the end offset of every body, computed on first use."""
 
@@ -162,7 +161,7 @@ class RecordPuts:
 
         A valid record lacks a put that the index locates there if a write went to the wrong place.
         """
-        index = bisect_right(self._firsts, lsn) - 1
+        index = bisect_right(self._runs, lsn, key=_first) - 1
         if index < 0:
             return None
         run = self._runs[index]

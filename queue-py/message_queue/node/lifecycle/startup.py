@@ -121,7 +121,7 @@ class ClosedDirectory(NodeDirectory):
             log.error("%s: continuing with the intact records", problem)
             record_loss(path, problem)
             salvage(path, ring)
-            return inspect_log(path, ()).recovered
+            return inspect_log(path, ())[1]
         if self.lifecycle.condition is Condition.OUTDATED:
             self._recovered.withdraw_all()
         return self._recovered

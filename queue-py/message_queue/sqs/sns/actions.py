@@ -57,7 +57,7 @@ class _AnyParams(msgspec.Struct):
 
 def build_action_table(service: NodeService, cache: QueueCache) -> Mapping[str, Action]:
     """Return the SNS actions by name."""
-    topics, publishing = TopicActions(service), PublishActions(service)
+    topics, publishing = TopicActions(service, cache), PublishActions(service, cache)
     subscriptions = SubscriptionActions(service, cache)
     refused = {
         name: Action(_AnyParams, partial(_refuse, name, reason), "read")

@@ -18,7 +18,7 @@ from msgspec.structs import replace
 
 from message_queue.core.operations import Publication, Publish, ShowTopic
 from message_queue.node.rendering import format_timestamp
-from message_queue.node.service import NodeService
+from message_queue.sqs.action_group import ActionGroup
 from message_queue.sqs.batches import BatchResult, check_entries, check_total_size, error_entry
 from message_queue.sqs.errors import SqsError
 from message_queue.sqs.messages import (
@@ -50,18 +50,8 @@ No verifier accepts them: SNS has no signature version 0, and the domain `invali
 """
 
 
-class PublishResult(msgspec.Struct):
-    """A successful entry of `PublishBatch`."""
-
-    Id: str
-    MessageId: str
-
-
-class PublishActions:
+class PublishActions(ActionGroup):
     """Handlers for the actions that publishers use."""
-
-    def __init__(self, service: NodeService) -> None:
-        self._service = service
 
     async def publish(self, request: SnsRequest, params: PublishParams) -> None:
         """Handle `Publish`."""
@@ -77,13 +67,13 @@ class PublishActions:
     async def publish_batch(self, request: SnsRequest, params: PublishBatch) -> None:
         """Handle `PublishBatch`. The valid entries are stored atomically."""
         topic, entries = request.topic_name(params.TopicArn), params.PublishBatchRequestEntries
-        check_entries(entries, "Publish")
+        check_entries([entry.Id for entry in entries], "Publish")
         options, topic_arn = await self._load_options(topic, entries), request.topic_arn(topic)
         check_total_size(map(_size_bytes, entries), options.max_bytes)
         if options.is_fifo and not all(entry.MessageGroupId for entry in entries):
             text = "Invalid parameter: The MessageGroupId parameter is required for FIFO topics"
             raise SqsError("InvalidParameter", text)  # This fails the whole batch.
-        publications, successes, failures = [], [], []
+        publications, message_ids, failures = [], {}, []
         for entry in entries:
             message_id = str(uuid4())
             try:
@@ -91,11 +81,12 @@ class PublishActions:
             except SqsError as error:
                 failures.append(replace(error_entry(entry.Id, error), Code=sns_code(error)))
             else:
-                successes.append(PublishResult(entry.Id, message_id))
-        if publications:
-            final_ids = await self._store(topic, publications)
-            for success in successes:
-                success.MessageId = final_ids.get(success.MessageId, success.MessageId)
+                message_ids[entry.Id] = message_id
+        final_ids = await self._store(topic, publications) if publications else {}
+        successes = [
+            {"Id": entry_id, "MessageId": final_ids.get(message_id, message_id)}
+            for entry_id, message_id in message_ids.items()
+        ]
         request.respond(BatchResult(successes, failures))
 
     async def _store(self, topic: str, publications: Sequence[Publication]) -> dict[str, str]:

@@ -7,13 +7,12 @@ from uuid import NAMESPACE_URL, uuid5
 import msgspec
 
 from message_queue.core.operations import Configure, ShowTopic, Subscribe, Subscription, Unsubscribe
-from message_queue.node.service import NodeService
+from message_queue.sqs.action_group import ActionGroup
 from message_queue.sqs.attributes import queue_from_arn
 from message_queue.sqs.errors import SqsError
 from message_queue.sqs.messages import ACCOUNT, arn
 from message_queue.sqs.paging import split_page
 from message_queue.sqs.protections import warn_if_requested
-from message_queue.sqs.queue_cache import QueueCache
 from message_queue.sqs.sns.attributes import apply_to_subscription, from_subscription
 from message_queue.sqs.sns.protocol import SnsRequest, invalid
 from message_queue.sqs.sns.schemas import (
@@ -28,12 +27,8 @@ from message_queue.sqs.sns.topics import PAGE_SIZE, execute, visible_topics
 _DEFAULT_SUBSCRIPTION: Final = Subscription(envelope=True, must_exist=True)
 
 
-class SubscriptionActions:
+class SubscriptionActions(ActionGroup):
     """Handlers for the actions that manage subscriptions."""
-
-    def __init__(self, service: NodeService, cache: QueueCache) -> None:
-        self._service = service
-        self._cache = cache
 
     async def subscribe(self, request: SnsRequest, params: SubscribeParams) -> None:
         """Handle `Subscribe`. It also succeeds if the subscription exists with equal attributes."""

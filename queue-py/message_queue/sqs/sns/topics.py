@@ -15,6 +15,7 @@ from message_queue.core.operations import (
 )
 from message_queue.node.service import NodeService
 from message_queue.sqs import protections
+from message_queue.sqs.action_group import ActionGroup
 from message_queue.sqs.attributes import MAX_TAGS, TAG_PREFIX, differs, prepare_tags, tags_in
 from message_queue.sqs.errors import SqsError, to_sqs_error
 from message_queue.sqs.paging import split_page
@@ -49,11 +50,8 @@ async def visible_topics(service: NodeService, request: SnsRequest) -> list[dict
     return [topic for topic in listing["topics"] if request.covers(topic["topic"])]
 
 
-class TopicActions:
+class TopicActions(ActionGroup):
     """Handlers for the actions that manage topics."""
-
-    def __init__(self, service: NodeService) -> None:
-        self._service = service
 
     async def create(self, request: SnsRequest, params: CreateTopic) -> None:
         """Handle `CreateTopic`. It also succeeds if the topic exists with equal attributes."""

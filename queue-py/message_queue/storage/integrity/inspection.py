@@ -2,7 +2,7 @@
 
 from collections.abc import Collection
 from pathlib import Path
-from typing import Final, NamedTuple
+from typing import Final
 
 from message_queue.core.messages import ReplicaStatus
 from message_queue.storage.integrity.anchors import LOG_DIRECTORY, read_last_run_segment
@@ -14,15 +14,11 @@ from message_queue.vendor.nodekit.lifecycle.record import read_record
 MAX_NAMED_FILES: Final = 3
 
 
-class InspectedLog(NamedTuple):
-    """The verdict on a log, and its replayed content, which spares the start a second replay."""
-
-    inspection: Inspection
-    recovered: RecoveryResult
-
-
-def inspect_log(directory: Path, partitions: Collection[int]) -> InspectedLog:
+def inspect_log(directory: Path, partitions: Collection[int]) -> tuple[Inspection, RecoveryResult]:
     """Examine the log in a data directory, whose node must store `partitions`. This blocks.
+
+    Returns:
+        The verdict, and the replayed content, which spares the start a second replay.
 
     Raises:
         OSError: An error that does not indicate damage prevents reading.
@@ -41,7 +37,7 @@ def inspect_log(directory: Path, partitions: Collection[int]) -> InspectedLog:
         condition, problem = Condition.INCOMPLETE, describe_repair(remaining)
     else:
         condition, problem = Condition.INTACT, ""
-    return InspectedLog(Inspection(condition, log_position(recovered.sizes), problem), recovered)
+    return Inspection(condition, log_position(recovered.sizes), problem), recovered
 
 
 def describe_repair(remaining: int) -> str:

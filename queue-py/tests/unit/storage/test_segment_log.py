@@ -40,7 +40,7 @@ class Harness:
             fsync=fsync,
             on_durable=self.durable.extend,
             on_halt=self.halts.append,
-            on_space_changed=lambda: self.block_reasons.append(self.log.block_reason),
+            on_space_changed=lambda: self.block_reasons.append(self.log.space.block_reason),
             reserve_bytes=64 * 1024,
         )
 
@@ -271,7 +271,7 @@ async def test_full_disk_releases_reserve_and_recovers(
     assert harness.block_reasons == [WriteBlockReason.FULL]
     assert not reserve.stat().st_size
     full = False
-    await harness.wait_until(lambda: harness.log.block_reason is None)
+    await harness.wait_until(lambda: harness.log.space.block_reason is None)
     assert reserve.stat().st_size
     harness.log.append(b"after", 2)
     await harness.wait_written(3)
