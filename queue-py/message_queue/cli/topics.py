@@ -14,7 +14,14 @@ from message_queue.cli.program import (
     print_removal,
     yes_option,
 )
-from message_queue.client.administration import describe_replaced, describe_topic, find_subscription
+from message_queue.client.administration import (
+    Administrator,
+    describe_replaced,
+    describe_topic,
+    find_subscription,
+    store_subscription,
+)
+from message_queue.client.requests import encode_argument
 from message_queue.vendor.nodekit.cli import commands, terminal
 from message_queue.vendor.nodekit.client.credentials import Token
 from message_queue.vendor.nodekit.formats.strict_json import check_unique_keys
@@ -131,7 +138,11 @@ def subscribe(
         action = "Replace it" if conditions else "Replace it with one that has no filter"
         subscription = terminal.escape(f"{queue} has a subscription to {topic} with {replaced}")
         confirm(f"{subscription}. {action}?", yes)
-    administer(url, token, lambda client: client.subscribe(topic, queue, filter=conditions))
+
+    async def store(client: Administrator) -> None:
+        await store_subscription(client, topic, queue, encode_argument(conditions, "filter"), old)
+
+    administer(url, token, store)
 
 
 def _parse_filter(filters: tuple[str, ...]) -> Any:

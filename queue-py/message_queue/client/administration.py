@@ -395,14 +395,10 @@ class Administration(ABC):
                 The same holds for a canceled call, which logs a warning.
             QueueError: The request failed for another reason, and had no effect.
         """
-        path, conditions = _subscription_path(topic, queue), encode_argument(filter, "filter")
+        quote_name(queue, "queue")  # An invalid name must fail before the first request.
+        conditions = encode_argument(filter, "filter")
         old = await find_subscription(self, topic, queue)
-        body = {"filter": conditions, "envelope": old is not None and old["envelope"]}
-        await self._call("PUT", path, encode(body))
-        if replaced := describe_replaced(old, conditions):
-            log.warning(
-                "replaced the subscription of %r to %r, which had %s", queue, topic, replaced
-            )
+        await store_subscription(self, topic, queue, conditions, old)
 
     async def unsubscribe(self, topic: str, queue: str) -> int | None:
         """Remove a queue's subscription to a topic, if it has one.
@@ -513,6 +509,16 @@ async def find_subscription(
             raise
         return None
     return next((item for item in items if item["queue"] == queue), None)
+
+
+async def store_subscription(
+    client: Administration, topic: str, queue: str, conditions: object, old: dict[str, Any] | None
+) -> None:
+    """Store a subscription in place of `old`, which is the result of `find_subscription`."""
+    body = {"filter": conditions, "envelope": old is not None and old["envelope"]}
+    await client._call("PUT", _subscription_path(topic, queue), encode(body))
+    if replaced := describe_replaced(old, conditions):
+        log.warning("replaced the subscription of %r to %r, which had %s", queue, topic, replaced)
 
 
 def describe_replaced(old: dict[str, Any] | None, new_filter: object) -> str:
