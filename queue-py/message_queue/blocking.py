@@ -54,8 +54,9 @@ from message_queue.client import (
     tracing,
 )
 from message_queue.client.bodies import BodyDecoder
+from message_queue.client.delivery import Delivery
 from message_queue.client.leases import sigterm_handler
-from message_queue.client.message import delivery_of
+from message_queue.client.message import BaseMessage, delivery_of
 from message_queue.client.offers import Offers
 from message_queue.client.requests import list_bodies
 from message_queue.vendor.nodekit.client.runtime import forking
@@ -182,7 +183,7 @@ def _hand_over[**P, T = Any](
 
 def _receive[T](handover: _Handover[T]) -> Iterator[Message[T]]:
     offers, decode = handover
-    return (Message(client.Message(delivery, decode)) for delivery in offers.take_all())
+    return (Message(delivery, decode) for delivery in offers.take_all())
 
 
 def _wrap_consume[**P, T = Any](
@@ -199,7 +200,7 @@ def _wrap_consume[**P, T = Any](
             sigterm_handler.add_user(self)
             with closing(subscribe(self, *args, **kwargs)) as handovers:
                 for message in chain.from_iterable(handovers):
-                    message._owner, message._loop_span = self, tracing.current_span()
+                    message._owner = self
                     yield message
                     if pid != os.getpid():
                         break
@@ -207,7 +208,7 @@ def _wrap_consume[**P, T = Any](
     return call
 
 
-class Message[T = Any](Wrapped[client.Message[T]]):
+class Message[T = Any](BaseMessage[T], Wrapped[client.Message[T]]):
     """A delivered message, which is leased to this client until it is settled.
 
     Use it as a context manager. The message is acked when the block completes. If the block raises
@@ -219,14 +220,10 @@ class Message[T = Any](Wrapped[client.Message[T]]):
     span between receiving the message and entering the block, that span stays current instead.
     """
 
-    def __init__(self, inner: client.Message[T]) -> None:
-        self._inner = inner
-        self._loop_span: object = None
-        self._detach_trace: tracing.Detach | None = None
+    def __init__(self, delivery: Delivery, decode: BodyDecoder[T]) -> None:
+        super().__init__(delivery, decode)
+        self._inner = client.Message(delivery, decode)
         self._owner: QueueClient | None = None  # Keeps the client from being garbage collected.
-
-    def __repr__(self) -> str:
-        return repr(self._inner)
 
     def inner(self) -> client.Message[T]:
         """Return the underlying asyncio message."""
@@ -238,7 +235,7 @@ class Message[T = Any](Wrapped[client.Message[T]]):
     give_back = _wrap_settlement(client.Message.give_back)
 
     def __enter__(self) -> Self:
-        delivery = delivery_of(self._inner)
+        delivery = self._delivery
         if delivery.needs_confirmation:
             try:
                 run(delivery.confirm_or_return())
@@ -256,7 +253,7 @@ class Message[T = Any](Wrapped[client.Message[T]]):
         error: BaseException | None,
         traceback: TracebackType | None,
     ) -> None:
-        delivery = delivery_of(self._inner)
+        delivery = self._delivery
         try:
             if error is None and delivery.can_overlap_ack:
                 delivery.worker, delivery.has_overlapped_ack = None, True
@@ -268,89 +265,6 @@ class Message[T = Any](Wrapped[client.Message[T]]):
             if self._detach_trace is not None:
                 self._detach_trace()
                 self._detach_trace = None
-
-    @property
-    def lost(self) -> bool:
-        """Whether another consumer may have the message, so that the job should stop.
-
-        This is true once the lease has run out or was rejected, the message was purged, or its
-        block was interrupted. After a job has seen that, the end of its block raises `LeaseLost`
-        instead of acking. `message_queue.Message.lost` lists all cases.
-        """
-        return self._inner.lost
-
-    @property
-    def settled(self) -> bool:
-        """Whether the message has been acked, nacked or given back."""
-        return self._inner.settled or delivery_of(self._inner).has_overlapped_ack
-
-    @property
-    def suspect(self) -> bool:
-        """Whether this is the last attempt at a message whose previous consumer disappeared."""
-        return self._inner.suspect
-
-    @property
-    def visibility_ms(self) -> int:
-        """The duration of the lease in milliseconds, unless it is extended."""
-        return self._inner.visibility_ms
-
-    @property
-    def id(self) -> str:
-        """The unique ID of the message. Redriving or restoring the message gives it a new one."""
-        return self._inner.id
-
-    @property
-    def queue(self) -> str:
-        """The name of the queue that delivered the message."""
-        return self._inner.queue
-
-    @property
-    def topic(self) -> str | None:
-        """The topic to which the message was published, or None if it was produced directly."""
-        return self._inner.topic
-
-    @property
-    def body(self) -> T:
-        """The decoded JSON body, or an instance of the `type` that was passed to `consume`.
-
-        Every access returns the same object. A body that does not match `type` raises `ValueError`.
-        """
-        return self._inner.body
-
-    @property
-    def text(self) -> str:
-        """The body as JSON text, exactly as it was produced."""
-        return self._inner.text
-
-    @property
-    def headers(self) -> dict[str, Any]:
-        """The headers that the producer set."""
-        return self._inner.headers
-
-    @property
-    def attempt(self) -> int:
-        """The attempt number: 1, plus the number of times that processing started and failed."""
-        return self._inner.attempt
-
-    @property
-    def receipt(self) -> str:
-        """The receipt that identifies this delivery."""
-        return self._inner.receipt
-
-    @property
-    def enqueued_at(self) -> str:
-        """The time at which the message was stored, in ISO 8601 format."""
-        return self._inner.enqueued_at
-
-    @property
-    def nack_reason(self) -> str | None:
-        """The last reason with which a dead letter was nacked, or None if there was none."""
-        return self._inner.nack_reason
-
-    @property
-    def dead_letter(self) -> dict[str, str | None]:
-        """The `source_id`, `source` and `reason` of a dead letter, each None for other messages."""
-        return self._inner.dead_letter
 
 
 class QueueClient(Blocking[client.QueueClient]):

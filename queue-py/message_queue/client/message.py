@@ -45,56 +45,14 @@ def _reject_bare_duration[**P](name: str) -> Callable[[_Method[P]], _Method[P]]:
     return decorate
 
 
-class Message[T = Any](AsyncOnly):
-    """A delivered message, which is leased to this client until it is settled.
-
-    Use it as an asynchronous context manager. The message is acked when the block completes. If the
-    block raises an exception, the message is nacked and the exception propagates. Alternatively,
-    call one of `ack`, `nack` and `give_back`, once.
-
-    If the client has lost the lease or has been closed, entering the block raises `LeaseLost`, and
-    the block does not run. If a message with a group is older than a quarter of a second, entering
-    its block first confirms the lease.
-
-    The block's nack reports the exception's type and the innermost line of your own code as its
-    reason. The exception's text is not sent, because it can contain secrets.
-
-    If the block is canceled, or interrupted by Ctrl-C or by a signal handler that exits, the
-    message returns to the queue without counting as a failed attempt. The same applies to
-    `sys.exit()` with the code 0, and to any `sys.exit` outside the main thread. A nonzero exit of a
-    job in the main thread counts as a failure. So does a nonzero exit from a handler of SIGALRM or
-    SIGABRT, because those signals enforce time limits.
-
-    An interruption does count if the same client cancels the same message a second time, or if the
-    message has already had 15 deliveries that did not count. A job that always hangs or exits
-    therefore still uses up its attempts.
-
-    If another task calls `sys.exit`, asyncio cancels the block, so no attempt is counted. Start a
-    job's child tasks in a `TaskGroup`, which raises their exit inside the block. With `gather`, the
-    exit looks like a shutdown.
-
-    A crash during the first delivery does not count as an attempt, because the server cannot know
-    which prefetched message caused it. It does count if the client had to confirm the lease.
-
-    An OpenTelemetry span that starts inside the block is a child of the producer's span. If the
-    current span already belongs to that trace, it remains the parent. If you start a span between
-    receiving the message and entering the block, that span stays current and gets a link to the
-    producer's span. A span around the whole `consume` loop does not stay current. If you call `ack`
-    without a block, pass `opentelemetry.propagate.extract(message.headers)` as your span's
-    `context`.
-    """
+class BaseMessage[T]:
+    """The properties that the asyncio and the blocking `Message` share."""
 
     def __init__(self, delivery: Delivery, decode: BodyDecoder[T] = decode_untyped) -> None:
         self._delivery = delivery
         self._decode = decode
         self._loop_span = tracing.current_span()
         self._detach_trace: tracing.Detach | None = None
-
-    def __eq__(self, other: object) -> bool:
-        return isinstance(other, Message) and other._delivery is self._delivery
-
-    def __hash__(self) -> int:
-        return hash(self._delivery)
 
     def __repr__(self) -> str:
         return f"<Message {self.id} from {self.queue!r}>"
@@ -117,7 +75,7 @@ class Message[T = Any](AsyncOnly):
     @property
     def settled(self) -> bool:
         """Whether the message has been acked, nacked or given back."""
-        return self._delivery.settled
+        return self._delivery.settled or self._delivery.has_overlapped_ack
 
     @property
     def lost(self) -> bool:
@@ -224,6 +182,52 @@ class Message[T = Any](AsyncOnly):
         fields = self._delivery.fields
         return {"source_id": fields.source_id, "source": fields.source, "reason": fields.reason}
 
+
+class Message[T = Any](BaseMessage[T], AsyncOnly):
+    """A delivered message, which is leased to this client until it is settled.
+
+    Use it as an asynchronous context manager. The message is acked when the block completes. If the
+    block raises an exception, the message is nacked and the exception propagates. Alternatively,
+    call one of `ack`, `nack` and `give_back`, once.
+
+    If the client has lost the lease or has been closed, entering the block raises `LeaseLost`, and
+    the block does not run. If a message with a group is older than a quarter of a second, entering
+    its block first confirms the lease.
+
+    The block's nack reports the exception's type and the innermost line of your own code as its
+    reason. The exception's text is not sent, because it can contain secrets.
+
+    If the block is canceled, or interrupted by Ctrl-C or by a signal handler that exits, the
+    message returns to the queue without counting as a failed attempt. The same applies to
+    `sys.exit()` with the code 0, and to any `sys.exit` outside the main thread. A nonzero exit of a
+    job in the main thread counts as a failure. So does a nonzero exit from a handler of SIGALRM or
+    SIGABRT, because those signals enforce time limits.
+
+    An interruption does count if the same client cancels the same message a second time, or if the
+    message has already had 15 deliveries that did not count. A job that always hangs or exits
+    therefore still uses up its attempts.
+
+    If another task calls `sys.exit`, asyncio cancels the block, so no attempt is counted. Start a
+    job's child tasks in a `TaskGroup`, which raises their exit inside the block. With `gather`, the
+    exit looks like a shutdown.
+
+    A crash during the first delivery does not count as an attempt, because the server cannot know
+    which prefetched message caused it. It does count if the client had to confirm the lease.
+
+    An OpenTelemetry span that starts inside the block is a child of the producer's span. If the
+    current span already belongs to that trace, it remains the parent. If you start a span between
+    receiving the message and entering the block, that span stays current and gets a link to the
+    producer's span. A span around the whole `consume` loop does not stay current. If you call `ack`
+    without a block, pass `opentelemetry.propagate.extract(message.headers)` as your span's
+    `context`.
+    """
+
+    def __eq__(self, other: object) -> bool:
+        return isinstance(other, Message) and other._delivery is self._delivery
+
+    def __hash__(self) -> int:
+        return hash(self._delivery)
+
     async def ack(self) -> None:
         """Acknowledge the message, which removes it from the queue permanently.
 
@@ -319,7 +323,7 @@ class Message[T = Any](AsyncOnly):
             self._detach_trace()
             self._detach_trace = None
         # A child that was forked inside the block leaves the message to its parent.
-        if self.settled or delivery.session.is_inherited:
+        if delivery.settled or delivery.session.is_inherited:
             return
         if error is None and delivery.can_overlap_ack:
             delivery.ack_without_waiting()
