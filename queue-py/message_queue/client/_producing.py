@@ -26,6 +26,8 @@ from functools import partial
 from itertools import islice
 from typing import Any, Final
 
+from msgspec import Struct, field
+
 from message_queue.client._batches import MAX_MESSAGES, Call, combine, split_reply
 from message_queue.client._deadlines import Deadline
 from message_queue.client.connection import NO_ROOM_STATUSES, StreamConnection
@@ -58,23 +60,22 @@ shorter uses that as the minimum.
 """
 
 
-class _Line:
+class _Line(Struct, eq=False):
     """The unfinished calls for one queue or topic, oldest first."""
 
-    def __init__(self, partition: int, key: tuple[str, str], timeout_s: float) -> None:
-        self.timeout_s: float | None = timeout_s
-        """The timeout of all calls, or None after the application has changed it."""
-        self.partition = partition
-        self.key = key
-        self.calls: deque[Call] = deque()
-        self.max_calls = MAX_MESSAGES
-        self.pause_s = FIRST_PAUSE_S
-        self.obstacle: Reply | QueueError | None = None
-        """The failure of the last attempt, if any later call would have failed in the same way."""
-        self.first_arrived: int | None = None
-        """The first `arrived` count in a 429. It changes when the queue accepts any message."""
-        self.is_owner_responsive = False
-        """Whether the last attempt received a response other than 503, which means an outage."""
+    partition: int
+    key: tuple[str, str]
+    timeout_s: float | None
+    """The timeout of all calls, or None after the application has changed it."""
+    calls: deque[Call] = field(default_factory=deque)
+    max_calls: int = MAX_MESSAGES
+    pause_s: float = FIRST_PAUSE_S
+    obstacle: Reply | QueueError | None = None
+    """The failure of the last attempt, if any later call would have failed in the same way."""
+    first_arrived: int | None = None
+    """The first `arrived` count in a 429. It changes when the queue accepts any message."""
+    is_owner_responsive: bool = False
+    """Whether the last attempt received a response other than 503, which means an outage."""
 
 
 class Producer:

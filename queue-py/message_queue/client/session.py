@@ -8,6 +8,8 @@ from contextlib import suppress
 from functools import cached_property
 from typing import TYPE_CHECKING, Any
 
+from msgspec import Struct
+
 from message_queue.client._producing import Producer
 from message_queue.client.connection import StreamConnection
 from message_queue.client.delivery import Delivery, delivered_decoder
@@ -33,13 +35,12 @@ MAX_INTERRUPTED_IDS = 10_000
 """Maximum number of IDs of canceled messages to remember."""
 
 
-class StopSwitch:
+class StopSwitch(Struct, eq=False):
     """The request to end all `consume` loops of a client. It outlives the client's sessions."""
 
-    def __init__(self) -> None:
-        self.is_set = False
-        self.session: Session | None = None
-        """The client's latest session."""
+    is_set: bool = False
+    session: Session | None = None
+    """The client's latest session."""
 
     def set(self) -> None:
         """End the loops. This takes no lock, so any thread or signal handler may call it."""

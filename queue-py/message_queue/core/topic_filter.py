@@ -22,6 +22,7 @@ from itertools import accumulate
 from typing import Any, Final, NamedTuple
 
 import msgspec
+from msgspec import Struct
 
 from message_queue.core.filter_conditions import (
     MAX_CONDITIONS,
@@ -93,15 +94,14 @@ class Candidate:
         return MISSING if fields is None else fields.get(field.name, MISSING)
 
 
-class _Policy:
+class _Policy(Struct, eq=False):
     """The rules for the fields of one object: a message's headers, its body or a part of that."""
 
-    def __init__(self) -> None:
-        self.conditions: dict[str, Condition] = {}
-        self.nested: dict[str, _Policy] = {}
-        self.alternatives: list[_Policy] = []
-        self.condition_count = 0
-        """The number of conditions, including those in `nested` and `alternatives`."""
+    conditions: dict[str, Condition] = {}
+    nested: dict[str, _Policy] = {}
+    alternatives: list[_Policy] = []
+    condition_count: int = 0
+    """The number of conditions, including those in `nested` and `alternatives`."""
 
     def matches_headers(self, headers: Mapping[str, object]) -> Steps[bool]:
         for name, condition in self.conditions.items():

@@ -70,7 +70,7 @@ class _Document(Struct, frozen=True, forbid_unknown_fields=True):
     topics: dict[str, Any] = {}
 
 
-class Declarations:
+class Declarations(Struct, eq=False):
     """The validated contents of a queues file.
 
     Attributes:
@@ -79,10 +79,9 @@ class Declarations:
         topic_attributes: The changes to the attributes of each topic.
     """
 
-    def __init__(self) -> None:
-        self.queues: dict[str, dict[str, Any]] = {}
-        self.topics: dict[str, dict[str, Subscription]] = {}
-        self.topic_attributes: dict[str, dict[str, str | None]] = {}
+    queues: dict[str, dict[str, Any]] = {}
+    topics: dict[str, dict[str, Subscription]] = {}
+    topic_attributes: dict[str, dict[str, str | None]] = {}
 
     @classmethod
     def load(cls, path: Path) -> Declarations:

@@ -21,8 +21,6 @@ class StepScheduler:
     Callbacks that are added outside a step run in the next event loop iteration.
     """
 
-    __slots__ = ("_callbacks", "_in_step", "sender")
-
     def __init__(self) -> None:
         self.sender: object = None
         """The stream whose operations are being started, or None for any other operation."""

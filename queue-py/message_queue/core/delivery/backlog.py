@@ -358,8 +358,6 @@ class WaitingBatches:
     `bytes` is their approximate memory use.
     """
 
-    __slots__ = ("_awaiting_disk", "_blocks", "_index_view", "bytes")
-
     def __init__(self, index_view: IndexView | None = None) -> None:
         self._index_view = index_view
         self._blocks: dict[int, list[WaitingBatch]] = {}

@@ -143,21 +143,18 @@ def batch_entries(batch: InFlightBatch) -> list[MessageEntry]:
     return entries
 
 
-class InFlightBatches:
+class InFlightBatches(Struct, eq=False):
     """The in-flight batches of one partition, which never overlap.
 
     `count` is the number of batches and `messages` the number of messages in them. `bodies` is the
     number of those messages whose body is in memory.
     """
 
-    __slots__ = ("_blocks", "bodies", "count", "messages")
-
-    def __init__(self) -> None:
-        self._blocks: dict[int, list[InFlightBatch]] = {}
-        """Sorted batches, keyed by their first LSN >> 10."""
-        self.count = 0
-        self.messages = 0
-        self.bodies = 0
+    _blocks: dict[int, list[InFlightBatch]] = {}
+    """Sorted batches, keyed by their first LSN >> 10."""
+    count: int = 0
+    messages: int = 0
+    bodies: int = 0
 
     def add(self, batch: InFlightBatch) -> None:
         """Add a batch that overlaps no existing one."""
@@ -218,8 +215,6 @@ class Timers:
 
     Timers are never canceled. When one fires, the caller checks whether it still applies.
     """
-
-    __slots__ = ("_heap", "_peak")
 
     def __init__(self) -> None:
         self._heap: list[tuple[int, int]] = []

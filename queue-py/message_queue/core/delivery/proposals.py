@@ -45,8 +45,6 @@ class MetaCache:
     delay or a TTL always get their own meta, so that neither ends early.
     """
 
-    __slots__ = ("_encoded", "_key", "_meta")
-
     def __init__(self) -> None:
         self._key: object = None
         self._meta = MessageMeta("", 0, 0)

@@ -4,6 +4,8 @@ from collections import OrderedDict, deque
 from collections.abc import Iterator
 from itertools import chain
 
+from msgspec import Struct
+
 from message_queue.core.delivery.activity import Activity
 from message_queue.core.delivery.backlog import (
     Backlog,
@@ -27,20 +29,17 @@ _NO_ENTRIES: deque[MessageEntry] = deque(maxlen=0)
 """An empty deque that all groups of one message share. Their own would double their memory."""
 
 
-class Group:
+class Group(Struct, eq=False):
     """The messages of one message group in order. A delivery always starts at `head`."""
 
-    __slots__ = ("behind", "gone", "head", "leased")
-
-    def __init__(self) -> None:
-        self.head: MessageEntry | None = None
-        """The oldest held message, or None if the group is empty."""
-        self.behind = _NO_ENTRIES
-        """The later messages in order. It may still list removed ones (see `gone`)."""
-        self.gone = 0
-        """The number of entries in `behind` that were removed before they became the head."""
-        self.leased: list[MessageEntry] = []
-        """The entries that were leased while they were in `behind`. Some may have returned."""
+    head: MessageEntry | None = None
+    """The oldest held message, or None if the group is empty."""
+    behind: deque[MessageEntry] = _NO_ENTRIES
+    """The later messages in order. It may still list removed ones (see `gone`)."""
+    gone: int = 0
+    """The number of entries in `behind` that were removed before they became the head."""
+    leased: list[MessageEntry] = []
+    """The entries that were leased while they were in `behind`. Some may have returned."""
 
     def is_locked(self, head: MessageEntry) -> bool:
         """Return whether a consumer still has a message other than `head`. Amortized O(1)."""

@@ -39,8 +39,6 @@ class HashRing:
         replication_factor: Replicas per partition, capped at the number of members.
     """
 
-    __slots__ = ("_points", "members", "preference", "virtual_nodes")
-
     def __init__(self, members: Sequence[int], virtual_nodes: int, replication_factor: int) -> None:
         if not members or len(set(members)) != len(members):
             raise ValueError("a ring needs at least one member and no duplicates")

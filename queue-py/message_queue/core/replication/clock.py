@@ -49,8 +49,6 @@ def estimate_downtime_ms(
 class ClusterClock:
     """A node's view of cluster time. `ms` never decreases."""
 
-    __slots__ = ("jumped_ms", "last_ms", "missed_ms", "ms")
-
     def __init__(self, restored_ms: int, now_ms: int, missed_ms: int = 0) -> None:
         self.ms = restored_ms
         """The current cluster time. It is 0 on a new node until a peer reports it."""

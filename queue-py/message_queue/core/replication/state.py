@@ -16,6 +16,8 @@ partition's *settings* are key-value pairs, of which a merge keeps the value wit
 from collections.abc import Sequence
 from typing import assert_never
 
+from msgspec import Struct, field
+
 from message_queue.core.messages import (
     Ack,
     AppendRecord,
@@ -40,21 +42,18 @@ from message_queue.core.messages import (
 from message_queue.core.sequence_sets import Intervals, SequenceSet, Span, Spans, join_spans
 
 
-class RecordSet:
+class RecordSet(Struct, eq=False):
     """The held puts, the current settings and the context of a partition.
 
     The context always covers every held LSN and the LSN of every setting.
     """
 
-    __slots__ = ("context", "held", "settings")
-
-    def __init__(self) -> None:
-        self.context = Intervals()
-        """The LSNs of all stored records, including acked puts. Only `withdraw` shrinks it."""
-        self.held = SequenceSet()
-        """The puts that are not acked. It is always a subset of `context`."""
-        self.settings: dict[str, Setting] = {}
-        """The setting with the highest LSN for each key. An empty value marks a removed key."""
+    context: Intervals = field(default_factory=Intervals)
+    """The LSNs of all stored records, including acked puts. Only `withdraw` shrinks it."""
+    held: SequenceSet = field(default_factory=SequenceSet)
+    """The puts that are not acked. It is always a subset of `context`."""
+    settings: dict[str, Setting] = {}
+    """The setting with the highest LSN for each key. An empty value marks a removed key."""
 
     @classmethod
     def from_summary(cls, summary: Summary) -> RecordSet:
@@ -177,80 +176,64 @@ def merge_records(record_sets: Sequence[RecordSet]) -> RecordSet:
     return merged
 
 
-class PartitionState:
+class PartitionState(Struct, eq=False):
     """A node's durable state of one partition.
 
     Only `apply` may modify it, except during a salvage.
     """
 
-    __slots__ = (
-        "copied",
-        "current_epoch",
-        "is_complete",
-        "lineage",
-        "old_replicas",
-        "partition",
-        "records",
-        "replicas",
-        "ring",
-        "sealed",
-        "status",
-        "withdrawn",
-    )
+    partition: int
+    current_epoch: int = 0
+    """The highest epoch that this node has voted in or seen a leader of, or 0 if none.
 
-    def __init__(self, partition: int) -> None:
-        self.partition = partition
-        self.current_epoch = 0
-        """The highest epoch that this node has voted in or seen a leader of, or 0 if none.
+    It is a promise to reject the records, seals and candidates of lower epochs. It never
+    decreases, and it is durable before any vote or lease depends on it.
+    """
+    ring: int = 0
+    """The highest ring version under which this node has voted or installed a seal, or 0.
 
-        It is a promise to reject the records, seals and candidates of lower epochs. It never
-        decreases, and it is durable before any vote or lease depends on it.
-        """
-        self.ring = 0
-        """The highest ring version under which this node has voted or installed a seal, or 0.
+    It never decreases. Candidates and seals with a lower version are rejected.
+    """
+    status: ReplicaStatus = ReplicaStatus.EMPTY
+    """Whether this copy counts toward majorities.
 
-        It never decreases. Candidates and seals with a lower version are rejected.
-        """
-        self.status = ReplicaStatus.EMPTY
-        """Whether this copy counts toward majorities.
+    Only a seal makes it VOTER. Damage, a rollback or a release makes it RECOVERING. It never
+    returns to EMPTY.
+    """
+    is_complete: bool = False
+    """Whether this copy has every record that the node has confirmed, as far as it is known.
 
-        Only a seal makes it VOTER. Damage, a rollback or a release makes it RECOVERING. It never
-        returns to EMPTY.
-        """
-        self.is_complete = False
-        """Whether this copy has every record that the node has confirmed, as far as it is known.
+    A voter is always complete. So is a replica that has given up its vote as a precaution, or
+    whose loss was accepted. Only complete replicas can prove that a repair loses nothing.
+    """
+    withdrawn: SequenceSet = field(default_factory=SequenceSet)
+    """The puts that were held under the current seal until this replica lost their bodies.
 
-        A voter is always complete. So is a replica that has given up its vote as a precaution, or
-        whose loss was accepted. Only complete replicas can prove that a repair loses nothing.
-        """
-        self.withdrawn = SequenceSet()
-        """The puts that were held under the current seal until this replica lost their bodies.
+    They are not void, although `records` omits them. A voter has none.
+    """
+    sealed: int = 0
+    """The epoch of the last installed seal or release, or 0 if there was none.
 
-        They are not void, although `records` omits them. A voter has none.
-        """
-        self.sealed = 0
-        """The epoch of the last installed seal or release, or 0 if there was none.
+    All earlier epochs are closed, and only entries of this epoch are applied. It never
+    decreases and never exceeds `current_epoch`. While it is lower, the node accepts no appends.
+    """
+    lineage: int = 0
+    """The random number that identifies the partition's bootstrap, or 0 before any seal.
 
-        All earlier epochs are closed, and only entries of this epoch are applied. It never
-        decreases and never exceeds `current_epoch`. While it is lower, the node accepts no appends.
-        """
-        self.lineage = 0
-        """The random number that identifies the partition's bootstrap, or 0 before any seal.
+    Seals and votes of another lineage are rejected, because their LSNs mean other records.
+    """
+    replicas: tuple[int, ...] = ()
+    """The replicas named by the last seal. Empty means those that the initial ring assigns."""
+    old_replicas: tuple[int, ...] = ()
+    """The previous replicas during a joint quorum, and otherwise empty."""
+    records: RecordSet = field(default_factory=RecordSet)
+    """The partition's contents. The seal of a later epoch replaces them as a whole."""
+    copied: SequenceSet = field(default_factory=SequenceSet)
+    """Puts fetched for a pending seal.
 
-        Seals and votes of another lineage are rejected, because their LSNs mean other records.
-        """
-        self.replicas: tuple[int, ...] = ()
-        """The replicas named by the last seal. Empty means those that the initial ring assigns."""
-        self.old_replicas: tuple[int, ...] = ()
-        """The previous replicas during a joint quorum, and otherwise empty."""
-        self.records = RecordSet()
-        """The partition's contents. The seal of a later epoch replaces them as a whole."""
-        self.copied = SequenceSet()
-        """Puts fetched for a pending seal.
-
-        A put is the same in every epoch, so those fetched for a failed election are reused by the
-        next one.
-        """
+    A put is the same in every epoch, so those fetched for a failed election are reused by the
+    next one.
+    """
 
     @property
     def held(self) -> SequenceSet:

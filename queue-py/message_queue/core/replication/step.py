@@ -399,40 +399,39 @@ class ReplicaPlacement:
         )
 
 
-class Peer:
+class Peer(Struct, eq=False):
     """This node's knowledge of another node."""
 
-    def __init__(self) -> None:
-        self.incarnation = 0
-        """The peer's current incarnation, or 0 before its first message.
+    incarnation: int = 0
+    """The peer's current incarnation, or 0 before its first message.
 
-        It only grows. Messages from earlier incarnations are ignored.
-        """
-        self.beat = 0
-        """The round number of the peer's latest heartbeat, or 0. Earlier rounds are ignored."""
-        self.uncapped_ms = 0
-        """The last `ClusterClock.uncapped_ms` that the peer reported, or 0 if it is unknown."""
-        self.last_seen_ms: int | None = None
-        """When the peer's current incarnation last sent any message, or None if it has not."""
-        self.last_reply_ms: int | None = None
-        """When the peer last replied to a heartbeat, which proves that both directions work."""
-        self.disk = DiskState.HEALTHY
-        """The state of the peer's disk, according to its last heartbeat."""
-        self.relays: tuple[int, ...] = ()
-        """The partitions for which the peer offered to relay requests in its last heartbeat."""
-        self.alive_since_ms = 0
-        """Since when the peer has sent messages without a gap longer than an election timeout."""
-        self.knows_my_incarnation = False
-        """Whether the peer's last heartbeat named this node's incarnation, which proves that it was
-        sent after this node started.
-        """
-        self.ring = 0
-        """The ring version in the peer's last heartbeat, or 0 if it is unknown."""
-        self.ignores_me = False
-        """Whether the peer knows a later incarnation of this node and therefore ignores this one.
-        """
-        self.pending_heartbeats: dict[int, tuple[int, tuple[tuple[int, int], ...]]] = {}
-        """Unanswered heartbeats by round: the send time and the (partition, epoch) pairs."""
+    It only grows. Messages from earlier incarnations are ignored.
+    """
+    beat: int = 0
+    """The round number of the peer's latest heartbeat, or 0. Earlier rounds are ignored."""
+    uncapped_ms: int = 0
+    """The last `ClusterClock.uncapped_ms` that the peer reported, or 0 if it is unknown."""
+    last_seen_ms: int | None = None
+    """When the peer's current incarnation last sent any message, or None if it has not."""
+    last_reply_ms: int | None = None
+    """When the peer last replied to a heartbeat, which proves that both directions work."""
+    disk: DiskState = DiskState.HEALTHY
+    """The state of the peer's disk, according to its last heartbeat."""
+    relays: tuple[int, ...] = ()
+    """The partitions for which the peer offered to relay requests in its last heartbeat."""
+    alive_since_ms: int = 0
+    """Since when the peer has sent messages without a gap longer than an election timeout."""
+    knows_my_incarnation: bool = False
+    """Whether the peer's last heartbeat named this node's incarnation, which proves that it was
+    sent after this node started.
+    """
+    ring: int = 0
+    """The ring version in the peer's last heartbeat, or 0 if it is unknown."""
+    ignores_me: bool = False
+    """Whether the peer knows a later incarnation of this node and therefore ignores this one.
+    """
+    pending_heartbeats: dict[int, tuple[int, tuple[tuple[int, int], ...]]] = {}
+    """Unanswered heartbeats by round: the send time and the (partition, epoch) pairs."""
 
     def is_alive(self, now_ms: int, within_ms: int) -> bool:
         """Return whether the peer sent a message within the last `within_ms`."""

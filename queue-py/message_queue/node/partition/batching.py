@@ -63,8 +63,6 @@ class BatchingPolicy:
     single operation, there is no delay.
     """
 
-    __slots__ = ("_current_size", "_iterations", "_previous_size")
-
     def __init__(self) -> None:
         self._previous_size = 0
         """Number of operations in the previous wave."""

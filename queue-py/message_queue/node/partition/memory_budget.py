@@ -61,8 +61,6 @@ class MemoryBudget:
     frees those of deleted queues, so the node would reject all messages although it holds none.
     """
 
-    __slots__ = ("_cache_bytes", "_settings_bytes", "keep_bodies", "limit", "used")
-
     def __init__(self, cache_bytes: int) -> None:
         self._cache_bytes = cache_bytes
         self.limit = cache_bytes + max(METADATA_FACTOR * cache_bytes, MIN_METADATA_BYTES)

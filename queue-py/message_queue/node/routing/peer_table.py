@@ -4,6 +4,8 @@ import logging
 from collections.abc import Callable, Set
 from itertools import filterfalse
 
+from msgspec import Struct
+
 from message_queue.config import Config
 from message_queue.core.placement.membership import nodes
 from message_queue.node.ring.bootstrap import RingAssignment
@@ -11,16 +13,15 @@ from message_queue.node.ring.bootstrap import RingAssignment
 log = logging.getLogger(__name__)
 
 
-class PeerTable:
+class PeerTable(Struct, eq=False):
     """The nodes of the cluster by position, including the local node."""
 
-    def __init__(self, ids: dict[int, str], addresses: dict[int, str]) -> None:
-        self.ids = ids
-        """The ID of each node, which is empty while it is unknown. Departed nodes stay listed."""
-        self.addresses = addresses
-        """The address that each node announces, which differs from `--peers` behind a proxy."""
-        self.silent: frozenset[int] = frozenset()
-        """The peers that have stopped responding, although their connections may be open."""
+    ids: dict[int, str]
+    """The ID of each node, which is empty while it is unknown. Departed nodes stay listed."""
+    addresses: dict[int, str]
+    """The address that each node announces, which differs from `--peers` behind a proxy."""
+    silent: frozenset[int] = frozenset()
+    """The peers that have stopped responding, although their connections may be open."""
 
     @classmethod
     def from_assignment(cls, assignment: RingAssignment, config: Config) -> PeerTable:
