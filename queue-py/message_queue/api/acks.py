@@ -25,7 +25,7 @@ from msgspec.structs import replace
 from message_queue.api import frames
 from message_queue.api.frames import AckItem
 from message_queue.api.schemas import AckFields
-from message_queue.core.ids import message_id, parse_batch_receipt, parse_id, parse_ids
+from message_queue.core.ids import message_id, parse_batch_receipt, parse_id, parse_ids, tag_lsn
 from message_queue.core.operations import (
     MAX_BATCH,
     MAX_RUNS,
@@ -261,14 +261,12 @@ def delivery_ack_response(partition: int, response: Response) -> tuple[int, Resp
     settled = settled_runs_decoder.decode(response.body)
     if not (settled.overtaken or settled.unknown):
         return settled.acknowledged, SINGLE_ACK_RESPONSES[200]
+    lsns = list(map(tag_lsn, settled.overtaken + settled.unknown, settled.tags, strict=False))
     if settled.unknown:
-        failed_lsns, error, details_key = (
-            settled.unknown_lsns(),
-            ApiError(404, "Message not found"),
-            "unknown",
-        )
+        failed_lsns, details_key = lsns[len(settled.overtaken) :], "unknown"
+        error = ApiError(404, "Message not found")
     else:
-        failed_lsns, details_key = settled.overtaken_lsns(), "overtaken"
+        failed_lsns, details_key = lsns, "overtaken"
         error = ApiError(409, "Receipt overtaken by another delivery")
     error.details[details_key] = [message_id(partition, lsn) for lsn in failed_lsns]
     error.details["acknowledged"] = settled.acknowledged

@@ -22,9 +22,11 @@ deliveries may wait for `MAX_DELIVERY_DEFER_S` to share a frame (compare RFC 112
 import asyncio
 import logging
 import random
+from bisect import bisect_left
 from collections.abc import Callable
 from contextlib import suppress
 from functools import partial
+from itertools import accumulate
 from typing import Any, assert_never
 
 from aiohttp import web
@@ -256,8 +258,8 @@ class _Stream:
         self._metrics = streams.metrics
         self._unsent: list[bytes] = []
         self._unsent_bytes = 0
-        self._undelivered: dict[int, Delivered] = {}
-        """The deliveries in `_unsent`, by index. They are undone if the connection closes."""
+        self._deliveries: list[Delivered | None] = []
+        """For each item in `_unsent`, the delivery to undo if the connection closes, or None."""
         self._flushing = False
         self._drained: asyncio.Event | None = None
         """An event that exists only while the output buffer is too large.
@@ -296,9 +298,9 @@ class _Stream:
         finally:
             self._closed = True
             self._ws.end()
-            for delivered in self._undelivered.values():
+            for delivered in filter(None, self._deliveries):
                 delivered.undo()
-            self._undelivered.clear()
+            self._deliveries.clear()
             self._unsent.clear()
             self._streams.deferred.pop(self, None)
             feeders = [subscription.task for subscription in self._subscriptions.values()]
@@ -467,8 +469,7 @@ class _Stream:
         if len(self._subscriptions) >= MAX_SUBSCRIPTIONS:
             raise ApiError(429, "Too many subscriptions", limit=MAX_SUBSCRIPTIONS)
         self._check_name(item.queue, "queue")
-        body = b'{"status":"subscribed"}'
-        self._respond(item.cid, Response(200, body))
+        self._respond(item.cid, Response(200, b'{"status":"subscribed"}'))
         self._subscriptions[item.cid] = Subscriber(item, self._name, self._feed, self._on_task_done)
 
     def _get_subscription(self, cid: Cid) -> Subscriber:
@@ -547,8 +548,7 @@ class _Stream:
             if delivered is not None:
                 delivered.undo()
             return
-        if delivered is not None:
-            self._undelivered[len(self._unsent)] = delivered
+        self._deliveries.append(delivered)
         self._unsent.append(item)
         self._unsent_bytes += len(item)
         if not self._flushing:
@@ -567,41 +567,22 @@ class _Stream:
         while self._unsent:
             if ws.is_full:
                 return  # The WebSocket calls this method again when it has drained.
-            items = self._unsent
-            if self._unsent_bytes > TARGET_FRAME_BYTES:
-                items = self._take_prefix(TARGET_FRAME_BYTES)
-            if not ws.send(b"[%b]" % b",".join(items)):
+            count = self._count_for_frame()
+            items = b",".join(self._unsent[:count])
+            if not ws.send(b"[%b]" % items):
                 return
-            self._mark_sent(items)
+            self._unsent_bytes -= len(items) - (count - 1)  # The commas were never counted.
+            del self._unsent[:count], self._deliveries[:count]
+            if self._drained is not None and self._unsent_bytes <= MAX_UNSENT_BYTES // 2:
+                self._drained.set()
+                self._drained = None
+                ws.resume_reading()
         self._flushing = False
         if self._stopping:
             self._check_idle()
 
-    def _take_prefix(self, max_bytes: int) -> list[bytes]:
-        """Return about `max_bytes` of the buffered items, and at least one item."""
-        size = 0
-        for count, item in enumerate(self._unsent, 1):
-            size += len(item)
-            if size >= max_bytes:
-                return self._unsent[:count]
-        return self._unsent
-
-    def _mark_sent(self, items: list[bytes]) -> None:
-        """Remove written items from the buffer, and resume reading if it has drained enough."""
-        if items is self._unsent:
-            self._unsent, self._unsent_bytes = [], 0
-            if self._undelivered:
-                self._undelivered = {}
-        else:
-            count = len(items)
-            self._unsent = self._unsent[count:]
-            self._unsent_bytes -= sum(map(len, items))
-            self._undelivered = {
-                index - count: delivered
-                for index, delivered in self._undelivered.items()
-                if index >= count
-            }
-        if self._drained is not None and self._unsent_bytes <= MAX_UNSENT_BYTES // 2:
-            self._drained.set()
-            self._drained = None
-            self._ws.resume_reading()
+    def _count_for_frame(self) -> int:
+        """Return how many buffered items fill about `TARGET_FRAME_BYTES`, and at least one."""
+        if self._unsent_bytes <= TARGET_FRAME_BYTES:
+            return len(self._unsent)
+        return 1 + bisect_left(list(accumulate(map(len, self._unsent))), TARGET_FRAME_BYTES)

@@ -12,7 +12,7 @@ from typing import Annotated, Any, Final, Literal, final
 import msgspec
 from msgspec import Meta, Struct
 
-from message_queue.core.ids import WireLsn, tag_lsn
+from message_queue.core.ids import WireLsn
 from message_queue.core.messages import RING_PARTITION, PartitionId, Position
 from message_queue.core.placement.ring import partition_of
 from message_queue.core.sequence_sets import Count
@@ -552,14 +552,6 @@ class SettledRuns(Struct, frozen=True, array_like=True):
     """The untagged LSNs that were never issued."""
     tags: tuple[int, ...]
     """The tags of `overtaken` followed by those of `unknown`."""
-
-    def overtaken_lsns(self) -> list[int]:
-        """Return the tagged LSNs of `overtaken`."""
-        return list(map(tag_lsn, self.overtaken, self.tags, strict=False))
-
-    def unknown_lsns(self) -> list[int]:
-        """Return the tagged LSNs of `unknown`."""
-        return list(map(tag_lsn, self.unknown, self.tags[len(self.overtaken) :], strict=False))
 
 
 ack_statuses_decoder: Final = msgspec.msgpack.Decoder(AckStatuses)

@@ -33,7 +33,6 @@ from message_queue.core.delivery.results import (
     TooManySubscriptions,
     TopicDescription,
     Transferred,
-    TransferSkipped,
     Unsubscribed,
 )
 from message_queue.core.ids import lsn_to_wire, message_id
@@ -105,9 +104,8 @@ def render(result: Result) -> Response:
         case LeaseVerdict(op, verdict):
             return _render_lease_verdict(op, verdict)
         case Transferred(position, messages):
-            return Response(201, msgspec.msgpack.encode(lsn_to_wire(position)), messages=messages)
-        case TransferSkipped(position):
-            return Response(200, msgspec.msgpack.encode(lsn_to_wire(position)))
+            body = msgspec.msgpack.encode(lsn_to_wire(position))
+            return Response(201 if messages else 200, body, messages=messages)
         case Outcome():
             return _OUTCOMES[result]
         case Configured(queue, settings):

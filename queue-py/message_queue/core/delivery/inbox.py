@@ -16,7 +16,6 @@ from message_queue.core.delivery.results import (
     QueueFull,
     Result,
     Transferred,
-    TransferSkipped,
 )
 from message_queue.core.ids import WireLsn, lsn_from_wire, lsn_to_wire
 from message_queue.core.operations import MAX_BATCH, NewMessage, Produce, Transfer
@@ -81,7 +80,7 @@ class TopicInbox:
         messages, end = self._admit_leading(op, start, free_slots if has_space else 0, wall_ms)
         if end == start:
             if start:
-                return TransferSkipped(position)
+                return Transferred(position, 0)
             if not has_space:
                 self._rejected.add(key)
                 return NoSpace()

@@ -263,8 +263,7 @@ class PartitionMachine:
                 len(op.messages) > free_slots
                 and count_new(op, self.dedupe_window, now_ms) > free_slots
             ):
-                state = self.queues.table.by_name.get(queue)
-                return QueueFull(queue, limit, 0 if state is None else state.activity.arrived)
+                return QueueFull(queue, limit, self.queues.table.get_queue(queue).activity.arrived)
         produce_batch = self._batched[-1] if self._batched else None
         if (
             type(produce_batch) is not ProduceBatch
@@ -438,8 +437,7 @@ class PartitionMachine:
         spans, backlog, _ = self.queues.purges.take_slice(queue, upto, SLICE_SIZE)
         if spans or backlog is not None:
             self._add(RemovalBatch(spans, purged=backlog))
-        state = self.queues.table.by_name.get(queue)
-        return state is not None and state.backlog.purging > 0
+        return self.queues.table.get_queue(queue).backlog.purging > 0
 
     def change_setting(
         self,
@@ -521,10 +519,8 @@ class PartitionMachine:
 
     def pinned_bytes(self, name: str) -> int:
         """Return the approximate memory of a queue that cannot be evicted. O(1)."""
-        queue = self.queues.table.by_name.get(name)
-        message_bytes = (
-            INDEX_ROW_BYTES * queue.held + ENTRY_BYTES * sum(queue.counts) if queue else 0
-        )
+        queue = self.queues.table.get_queue(name)
+        message_bytes = INDEX_ROW_BYTES * queue.held + ENTRY_BYTES * sum(queue.counts)
         return message_bytes + self.dedupe_window.bytes_by_queue.get(name, 0)
 
     @property

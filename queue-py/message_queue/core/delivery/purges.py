@@ -46,9 +46,7 @@ class Purges:
             which must later be passed to `on_committed` or `on_rejected`. The third is the
             unused budget, which is positive only if no messages are left.
         """
-        queue = self._table.by_name.get(queue_name)
-        if queue is None:
-            return [], None, budget
+        queue = self._table.get_queue(queue_name)
         held = (entry for entry in queue.entries() if entry.state < SETTLING and entry.lsn <= upto)
         spans: list[tuple[int, int]] = []
         for entry in islice(held, budget):

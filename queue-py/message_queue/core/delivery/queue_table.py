@@ -127,6 +127,10 @@ class QueueTable:
         item = self.entries.get(lsn) or self.in_flight.find(lsn) or self.waiting_batches.entry(lsn)
         return item.queue if item is not None else None
 
+    def get_queue(self, name: str) -> QueueState:
+        """Return a queue, or an empty one that is not added to the table."""
+        return self.by_name.get(name) or QueueState(name)
+
     def exists(self, queue_name: str) -> bool:
         """Return whether a queue is in `queue_names`. O(1)."""
         queue = self.by_name.get(queue_name)
@@ -148,9 +152,7 @@ class QueueTable:
 
     def counts(self, queue_name: str) -> Counts:
         """Return a queue's statistics, or zeros if it does not exist. O(batches in flight)."""
-        queue = self.by_name.get(queue_name)
-        if queue is None:
-            return Counts(0, 0, 0, 0, None, 0)
+        queue = self.get_queue(queue_name)
         by_state, backlog = queue.counts, queue.backlog
         times = [entries[0].enqueued_ms for entries in (queue.arrivals, queue.activated) if entries]
         if self.in_flight.count and (by_state[LEASED] or by_state[SETTLING]):
@@ -348,9 +350,7 @@ class QueueTable:
 
     def browse(self, queue_name: str, limit: int) -> list[MessageEntry]:
         """Return up to `limit` ready messages in delivery order, without leasing them."""
-        queue = self.by_name.get(queue_name)
-        if queue is None:
-            return []
+        queue = self.get_queue(queue_name)
         while True:
             entries = queue.ready.browse(limit)
             head = queue.backlog.head()
@@ -362,11 +362,10 @@ class QueueTable:
         self, queue_name: str, heads: Iterable[MessageEntry], limit: int
     ) -> list[MessageEntry]:
         """Return messages that wait behind one of `heads` or behind a SETTLING head. O(groups)."""
-        queue = self.by_name.get(queue_name)
         head_lsns = {head.lsn for head in heads}
         waiting = (
             entry
-            for group in (queue.groups.values() if queue is not None else ())
+            for group in self.get_queue(queue_name).groups.values()
             if group.head and (group.head.state is SETTLING or group.head.lsn in head_lsns)
             for entry in group.behind
             if entry.state is BEHIND
@@ -378,8 +377,8 @@ class QueueTable:
 
         The last item may be a batch that takes the total beyond `limit`.
         """
-        queue = self.by_name.get(queue_name)
-        if queue is None or not any(queue.counts[state] for state in states):
+        queue = self.get_queue(queue_name)
+        if not any(queue.counts[state] for state in states):
             return []
         held = (entry for entry in queue.entries() if entry.state in states)
         items: list[Leased] = list(islice(held, limit))
@@ -506,8 +505,7 @@ class QueueTable:
 
     def entries_to_read_ahead(self, queue_name: str) -> list[MessageEntry]:
         """Return the entries that will be delivered soon and whose bodies are only on disk."""
-        queue = self.by_name.get(queue_name)
-        entries = queue.ready.browse(MIN_ACTIVATED) if queue is not None else []
+        entries = self.get_queue(queue_name).ready.browse(MIN_ACTIVATED)
         return [entry for entry in entries if entry.body is None]
 
     def attach_body(self, entry: MessageEntry, body: bytes) -> None:
@@ -518,11 +516,9 @@ class QueueTable:
 
     def backlog_head(self, queue_name: str) -> tuple[int, int, int] | None:
         """Return the priority and LSN of a backlog's first message, and the mean body size."""
-        queue = self.by_name.get(queue_name)
-        head = queue.backlog.head() if queue is not None else None
-        if queue is None or head is None:
-            return None
-        return *head, queue.backlog.bytes // queue.backlog.count
+        backlog = self.get_queue(queue_name).backlog
+        head = backlog.head()
+        return None if head is None else (*head, backlog.bytes // backlog.count)
 
     def backlog_spans_after(
         self, queue_name: str, priority: int, lsn: int, limit: int
@@ -531,9 +527,8 @@ class QueueTable:
 
         Each span is either entirely in one cached batch or entirely on disk.
         """
-        queue = self.by_name.get(queue_name)
         spans: list[tuple[int, int]] = []
-        for first, last in queue.backlog.after(priority, lsn, limit) if queue is not None else ():
+        for first, last in self.get_queue(queue_name).backlog.after(priority, lsn, limit):
             while first <= last:
                 end = self.waiting_batches.range_end(first)
                 spans.append((first, min(last, end - 1)))
@@ -542,16 +537,13 @@ class QueueTable:
 
     def backlog_count_after(self, queue_name: str, lsn: int) -> int:
         """Return the number of backlog messages that follow `lsn`. O(chunks)."""
-        queue = self.by_name.get(queue_name)
-        if queue is None:
-            return 0
-        return queue.backlog.count - sum(bits.bit_count() for *_, bits in queue.backlog.chunks(lsn))
+        backlog = self.get_queue(queue_name).backlog
+        return backlog.count - sum(bits.bit_count() for *_, bits in backlog.chunks(lsn))
 
     def backlog_count_within(self, queue_name: str, spans: list[tuple[int, int]]) -> int:
         """Return the number of backlog messages in sorted (first, last) spans. O(chunks)."""
-        queue = self.by_name.get(queue_name)
         count = 0
-        for base, _, bits in queue.backlog.chunks(spans[-1][1]) if queue is not None else ():
+        for base, _, bits in self.get_queue(queue_name).backlog.chunks(spans[-1][1]):
             start = bisect_left(spans, base, key=itemgetter(1))
             end = bisect_left(spans, base + bits.bit_length(), key=itemgetter(0))
             for first, last in spans[start:end]:

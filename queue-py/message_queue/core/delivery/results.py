@@ -116,13 +116,7 @@ class Transferred(Struct, frozen=True):
 
     position: int
     messages: int
-    """The number of copies that the queue accepted. Expired copies do not count."""
-
-
-class TransferSkipped(Struct, frozen=True):
-    """A repeated transfer that stored nothing, and left the queue at the LSN `position`."""
-
-    position: int
+    """The number of copies that the queue accepted. Expired and repeated copies do not count."""
 
 
 # Rejections
@@ -209,6 +203,5 @@ type Result = (
     | Subscribed
     | Unsubscribed
     | Transferred
-    | TransferSkipped
     | Rejection
 )

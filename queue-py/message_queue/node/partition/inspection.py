@@ -39,7 +39,7 @@ class Inspector:
 
     def counts(self, name: str) -> dict[str, object]:
         """Return the statistics of a queue that are cheap enough to compute for all queues."""
-        counts, queue = self._table.counts(name), self._get_queue(name)
+        counts, queue = self._table.counts(name), self._table.get_queue(name)
         age_ms = max(0, self._clock() - counts.oldest_ms) if counts.oldest_ms is not None else None
         return {
             "queue": name,
@@ -64,7 +64,7 @@ class Inspector:
         `for_metrics` adds the values that only Prometheus receives. `with_blocker` adds
         `blocking_message`, which only a caller that may peek can receive.
         """
-        queue = self._get_queue(name)
+        queue = self._table.get_queue(name)
         diagnosis = Diagnosis(self._table, queue, self._since_ms, self._clock())
         if queue.has_dead_letters is None and queue.ready_count and not diagnosis.consumers:
             if not self._unclassified:
@@ -89,10 +89,6 @@ class Inspector:
             "failures": entry.counted_attempts - (entry.state is LEASED),
             "nack_reason": entry.nack_reason or None,
         }
-
-    def _get_queue(self, name: str) -> QueueState:
-        """Return a queue, or an empty one if it was deleted during a listing."""
-        return self._table.by_name.get(name) or QueueState(name)
 
     async def _classify(self) -> None:
         """Find out which inherited queues hold dead letters, which normally have no consumer.
