@@ -718,12 +718,17 @@ def is_valid_message(sender: int, message: PeerMessage) -> bool:
             return all(
                 leader_of(epoch) == sender and epoch > 0 for _, epoch in (*leads, *candidacies)
             )
-        case HeartbeatReply() | PreVote() | Refusal() | ReleaseRequest():
+        case (
+            HeartbeatReply()
+            | PreVote()
+            | Refusal()
+            | RecoveryRequest()
+            | RecoveryReply()
+            | ReleaseRequest()
+        ):
             return True
         case PreVoteReply(_, _, _, _, _, sealed, replicas, old_replicas):
             return _is_valid_replica_set(replicas, old_replicas) and (sealed > 0 or not replicas)
-        case RecoveryRequest() | RecoveryReply():
-            return True
         case RequestVote(_, epoch):
             return epoch > 0 and leader_of(epoch) == sender
         case Vote(_, epoch, _, summary, withdrawn):

@@ -377,22 +377,11 @@ class Intervals:
 
     def remove(self, epoch: int, first: int, last: int) -> None:
         """Remove the LSNs `first` to `last`. This is needed only for unreadable records."""
-        runs = self._epochs.get(epoch)
-        if runs is None:
-            return
-        remaining: list[list[int]] = []
-        for low, high in runs:
-            if high < first or low > last:
-                remaining.append([low, high])
-                continue
-            if low < first:
-                remaining.append([low, first - 1])
-            if high > last:
-                remaining.append([last + 1, high])
-        if remaining:
-            self._epochs[epoch] = remaining
-        else:
-            del self._epochs[epoch]
+        runs = self._epochs.pop(epoch, [])
+        before = [[low, min(high, first - 1)] for low, high in runs if low < first]
+        after = [[max(low, last + 1), high] for low, high in runs if high > last]
+        if before or after:
+            self._epochs[epoch] = before + after
 
     def within(self, span: Span) -> Spans:
         """Return the parts of a span that are in the set."""

@@ -18,12 +18,10 @@ from collections.abc import Callable, Mapping, Sequence
 from typing import Concatenate
 
 from message_queue.core.messages import Member
+from message_queue.core.operations import ChangeRing
 from message_queue.core.replication import (
     Draft,
     Effects,
-    Join,
-    Leave,
-    NotLeader,
     PartitionState,
     ReplicationConfig,
     Replicator,
@@ -96,11 +94,11 @@ class HaltingReplicator(Replicator):
         return [0] * len(batches), Effects()
 
     def change_ring(
-        self, request: Join | Leave, now_ms: int, announced: Mapping[int, Member] = NO_ANNOUNCEMENTS
+        self, request: ChangeRing, now_ms: int, announced: Mapping[int, Member] = NO_ANNOUNCEMENTS
     ) -> ChangeOutcome:
         """Propose a change like `Replicator.change_ring`. After a violation, reject it."""
         try:
             return super().change_ring(request, now_ms, announced)
         except InvariantViolation as violation:
             self.halt(violation)
-            return NotLeader(None)
+            return None

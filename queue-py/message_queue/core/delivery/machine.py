@@ -698,8 +698,7 @@ class PartitionMachine:
         if not (self.queues.dispatcher.grants or self.queues.table.removals):
             return
         grants, removals = self.queues.drain()
-        if grants:
-            self.grants += grants
+        self.grants += grants
         if removals:
             expired = [removal.entry for removal in removals if removal.reason is EXPIRED]
             if expired:

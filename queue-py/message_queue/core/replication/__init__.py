@@ -97,7 +97,7 @@ send(effects.send)          # then handle the other effects in the order given i
 
 from message_queue.core.messages import is_valid_ring
 from message_queue.core.replication.clock import estimate_downtime_ms
-from message_queue.core.replication.membership import ChangeAccepted, Join, Leave
+from message_queue.core.replication.membership import ChangeAccepted
 from message_queue.core.replication.replicator import Replicator
 from message_queue.core.replication.state import PartitionState
 from message_queue.core.replication.step import (
@@ -109,7 +109,6 @@ from message_queue.core.replication.step import (
     Effects,
     LeadershipAcquired,
     LeadershipLost,
-    NotLeader,
     PutDraft,
     ReadRequest,
     ReplicationConfig,
@@ -125,11 +124,8 @@ __all__ = [
     "CoreEvent",
     "Draft",
     "Effects",
-    "Join",
     "LeadershipAcquired",
     "LeadershipLost",
-    "Leave",
-    "NotLeader",
     "PartitionState",
     "PutDraft",
     "ReadRequest",

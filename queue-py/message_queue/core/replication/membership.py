@@ -39,6 +39,7 @@ from message_queue.core.messages import (
     is_valid_ring,
     leader_of,
 )
+from message_queue.core.operations import ChangeRing
 from message_queue.core.placement.membership import (
     ChangeRejected,
     admit,
@@ -51,7 +52,7 @@ from message_queue.core.placement.membership import (
 )
 from message_queue.core.replication.leader import Leadership
 from message_queue.core.replication.replica import Replica
-from message_queue.core.replication.step import Effects, NotLeader, Peer, SetDraft, Step
+from message_queue.core.replication.step import Effects, Peer, SetDraft, Step
 
 MAX_CONCURRENT_MOVES = 4
 """The number of one leader's partitions that learners may copy at the same time."""
@@ -215,19 +216,6 @@ class Rebalancer:
             self._step.send(sender, Release(partition, leadership.epoch, version, replicas))
 
 
-class Join(Struct, frozen=True):
-    """A request to add a node to the ring. `id` is set if the node itself sent the request."""
-
-    addr: str
-    id: str = ""
-
-
-class Leave(Struct, frozen=True):
-    """A request that a member hand over all of its partitions and leave the ring."""
-
-    addr: str
-
-
 class ChangeAccepted(Struct, frozen=True):
     """An accepted ring change, which takes effect when `version` is committed."""
 
@@ -235,7 +223,7 @@ class ChangeAccepted(Struct, frozen=True):
     effects: Effects
 
 
-type ChangeOutcome = ChangeAccepted | ChangeRejected | NotLeader
+type ChangeOutcome = ChangeAccepted | ChangeRejected | None
 
 
 class RingCoordinator:
@@ -268,7 +256,7 @@ class RingCoordinator:
     # Requests
 
     def change(
-        self, request: Join | Leave, announced: Mapping[int, Member]
+        self, request: ChangeRing, announced: Mapping[int, Member]
     ) -> ChangeRejected | Membership:
         """Propose a ring change and return the new ring, which is not yet committed.
 
@@ -278,7 +266,7 @@ class RingCoordinator:
         """
         step, placement = self._step, self._step.placement
         ring = with_announced(placement.ring, announced)
-        if isinstance(request, Join):
+        if request.join:
             new_ring = admit(ring, request.addr, request.id)
         else:
             new_ring = dismiss(ring, request.addr)

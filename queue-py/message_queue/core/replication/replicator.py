@@ -40,6 +40,7 @@ from message_queue.core.messages import (
     last_seq,
     leader_of,
 )
+from message_queue.core.operations import ChangeRing
 from message_queue.core.placement.membership import ChangeRejected, is_changing, nodes
 from message_queue.core.replication.clock import MIN_JUMP_MS, ClusterClock
 from message_queue.core.replication.disks import find_blocking_disk
@@ -47,8 +48,6 @@ from message_queue.core.replication.heartbeats import Heartbeats
 from message_queue.core.replication.membership import (
     ChangeAccepted,
     ChangeOutcome,
-    Join,
-    Leave,
     Rebalancer,
     RingCoordinator,
 )
@@ -58,7 +57,6 @@ from message_queue.core.replication.state import PartitionState
 from message_queue.core.replication.step import (
     Draft,
     Effects,
-    NotLeader,
     OwnWrite,
     Peer,
     ReadRequest,
@@ -404,7 +402,7 @@ class Replicator:
         return self._end(effects)
 
     def change_ring(
-        self, request: Join | Leave, now_ms: int, announced: Mapping[int, Member] = NO_ANNOUNCEMENTS
+        self, request: ChangeRing, now_ms: int, announced: Mapping[int, Member] = NO_ANNOUNCEMENTS
     ) -> ChangeOutcome:
         """Propose a join or a leave.
 
@@ -413,8 +411,7 @@ class Replicator:
         addresses and IDs that the nodes have announced.
         """
         if not self.may_serve(RING_PARTITION, now_ms):
-            leader = self.leader(RING_PARTITION)
-            return NotLeader(None if leader == self.config.node else leader)
+            return None
         effects = self._begin(now_ms)
         result = self._ring_coordinator.change(request, announced)
         if isinstance(result, ChangeRejected):

@@ -130,15 +130,6 @@ class SetDraft(Struct, frozen=True):
 type Draft = PutDraft | RunDraft | AckDraft | SetDraft
 
 
-class NotLeader(Struct, frozen=True):
-    """The result of a proposal that certainly had no effect, because this node is not serving.
-
-    `leader` is the node to forward to, or None if no leader is known.
-    """
-
-    leader: int | None
-
-
 # Effects
 
 
@@ -433,10 +424,6 @@ class Peer(Struct, eq=False):
     pending_heartbeats: dict[int, tuple[int, tuple[tuple[int, int], ...]]] = {}
     """Unanswered heartbeats by round: the send time and the (partition, epoch) pairs."""
 
-    def is_alive(self, now_ms: int, within_ms: int) -> bool:
-        """Return whether the peer sent a message within the last `within_ms`."""
-        return self.last_seen_ms is not None and now_ms - self.last_seen_ms <= within_ms
-
     def has_replied(self, now_ms: int, within_ms: int) -> bool:
         """Return whether the peer replied to a heartbeat within the last `within_ms`."""
         return self.last_reply_ms is not None and now_ms - self.last_reply_ms <= within_ms
@@ -565,7 +552,11 @@ class Step:
     def seen_within(self, node: int, within_ms: int) -> bool:
         """Return whether `node` is a peer that sent a message within the last `within_ms`."""
         peer = self.peers.get(node)
-        return peer is not None and peer.is_alive(self.now_ms, within_ms)
+        return (
+            peer is not None
+            and peer.last_seen_ms is not None
+            and self.now_ms - peer.last_seen_ms <= within_ms
+        )
 
     def is_up(self, node: int) -> bool:
         """Return whether a peer sent a message within the last lease period."""

@@ -31,9 +31,6 @@ from message_queue.core.placement.membership import (
 from message_queue.core.replication import (
     ChangeAccepted,
     CoreEvent,
-    Join,
-    Leave,
-    NotLeader,
 )
 from message_queue.node.responses import definite_failure, error_response, unknown_outcome
 from message_queue.node.ring.bootstrap import (
@@ -313,11 +310,10 @@ class ClusterMembership:
 
     async def change(self, op: ChangeRing) -> Response | None:
         """Start a join or a leave. Return None if this node does not lead the ring's partition."""
-        request = Join(op.addr, op.id) if op.join else Leave(op.addr)
         node = self._node
-        result = node.replicator.change_ring(request, monotonic_ms(), self._announced)
+        result = node.replicator.change_ring(op, monotonic_ms(), self._announced)
         match result:
-            case NotLeader():
+            case None:
                 return None
             case ChangeRejected() as reason:
                 status, error = _REJECTIONS[reason]

@@ -6,11 +6,10 @@ from message_queue.core.messages import (
     Heartbeat,
     HeartbeatReply,
 )
+from message_queue.core.operations import ChangeRing
 from message_queue.core.replication import (
     AckDraft,
     ChangeAccepted,
-    Join,
-    Leave,
     PartitionState,
     PutDraft,
 )
@@ -211,13 +210,13 @@ class Steps(Cluster):
 
     def join(self, via: int, i: int) -> None:
         """Request that node `via` add node `i` to the ring."""
-        self._change(via, Join(str(i)), f"join {i}")
+        self._change(via, ChangeRing(True, str(i)), f"join {i}")
 
     def leave(self, via: int, i: int) -> None:
         """Request that node `via` remove node `i` from the ring."""
-        self._change(via, Leave(str(i)), f"leave {i}")
+        self._change(via, ChangeRing(False, str(i)), f"leave {i}")
 
-    def _change(self, via: int, request: Join | Leave, operation: str) -> None:
+    def _change(self, via: int, request: ChangeRing, operation: str) -> None:
         core = self.nodes[via].core
         self.outcomes[operation] = "refused"
         if core is None:

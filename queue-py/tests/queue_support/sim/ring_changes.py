@@ -8,6 +8,7 @@ admitted, and positions are never reused.
 from typing import Any
 
 from message_queue.core.messages import RING_PARTITION, Member, Membership
+from message_queue.core.operations import ChangeRing
 from message_queue.core.placement.membership import (
     ChangeRejected,
     has_departed,
@@ -18,9 +19,6 @@ from message_queue.core.placement.membership import (
 from message_queue.core.replication import (
     ChangeAccepted,
     Effects,
-    Join,
-    Leave,
-    NotLeader,
     ReplicationConfig,
     Replicator,
 )
@@ -71,14 +69,15 @@ class JoiningNode(SimNode):
         self.host.disk.flush()
         self.host.disk.sync("boot")
 
-    def change(self, request: Join | Leave, reply: Any) -> None:
+    def change(self, request: ChangeRing, reply: Any) -> None:
         if self.core is None:
             reply.resolve(("moved", None))
             return
         result = self.core.change_ring(request, self.host.now_ms())
         match result:
-            case NotLeader(leader):
-                reply.resolve(("moved", leader))
+            case None:
+                leader = self.core.leader(RING_PARTITION)
+                reply.resolve(("moved", None if leader == self.position else leader))
             case ChangeRejected():
                 reply.resolve(result)
             case ChangeAccepted(version, effects):
@@ -232,15 +231,15 @@ class RingChangeHarness(StoppingHarness):
                 for name in world.names
                 if name not in {member.addr for member in nodes(ring).values()}
             ]
-            request: Join | Leave
+            request: ChangeRing
             if is_changing(ring) and rng.random() < 0.8:
                 continue
             if non_members and (len(members) <= INITIAL_NODES or rng.random() < 0.5):
-                request = Join(rng.choice(non_members))
+                request = ChangeRing(True, rng.choice(non_members))
                 if not await self.prepare_to_join(request.addr):
                     continue
             else:
-                request = Leave(rng.choice(members))
+                request = ChangeRing(False, rng.choice(members))
             await self.request(
                 lambda node, reply, request=request: node.change(request, reply),
                 world.clock.now_ms + 500,
