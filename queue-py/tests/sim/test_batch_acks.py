@@ -11,9 +11,9 @@ from typing import Any
 
 import pytest
 
-from message_queue.api import rendering
 from message_queue.client import LeaseLost, Message
 from message_queue.client.session import Session
+from message_queue.node import rendering
 from queue_support.sim.client_world import World, simulate
 
 pytestmark = pytest.mark.sim

@@ -8,7 +8,7 @@ import pytest
 from message_queue.core.messages import Append
 from message_queue.core.replication.election import Fetch
 from message_queue.node.node import QueueNode
-from message_queue.node.partition import peer_reads
+from message_queue.node.pacing import peer_reads
 from queue_support.sim.servers import ServerCluster, simulate
 from testkit.sim.work import DATA_FACTOR, Work, check_scaling, count_work
 
