@@ -16,8 +16,8 @@ The rest of the package covers these topics:
 * Slow and full disks: `core/replication/disks.py`, `core/replication/latency.py`,
   `storage/disk_space.py`
 * The log, recovery, compaction and old formats: `storage/`
-* Memory, and the cost of a failover: `node/partition/memory_budget.py`,
-  `node/partition/takeover.py`
+* Memory, and the cost of a failover: `core/delivery/index.py`,
+  `node/partition/memory_budget.py`, `node/partition/takeover.py`
 * Consumer leases and lost deliveries: `core/delivery/leasing.py`,
   `node/partition/lease_sharing.py`, `core/delivery/revocations.py`
 * Delays and expiry: `core/delivery/lifetimes.py`, `core/delivery/retention.py`

@@ -194,7 +194,7 @@ class Handlers:
         query = read_query(request.target, PeekQuery)
         operation = Peek(self._queue_name(request), query.max, query.state)
         response = await self._service.execute(operation, query.forward)
-        # The leader cannot add this field, because a node of 0.7.0 would reject it in a redrive.
+        # A node of 0.8.0 adds this field to a leader's response too, so the leader cannot.
         if response.messages:
             response = Response(200, b'%b,"omitted":%d}' % (response.body[:-1], response.messages))
         respond(response, request)

@@ -1,7 +1,7 @@
 """Schemas of successful responses, used only to generate `/openapi.json`.
 
-The actual bodies are rendered by `rendering.py` or by the queue's owner. `tests/test_openapi.py`
-checks the responses of a running cluster against these schemas.
+The actual bodies are rendered by the handlers or in `node/`. `tests/test_openapi.py` checks the
+responses of a running cluster against these schemas.
 """
 
 from typing import Annotated, Any, Literal

@@ -404,7 +404,7 @@ class Replicator:
     def change_ring(
         self, request: ChangeRing, now_ms: int, announced: Mapping[int, Member] = NO_ANNOUNCEMENTS
     ) -> ChangeOutcome:
-        """Propose a join or a leave.
+        """Propose a join or a leave. Return None if this node does not lead the ring's partition.
 
         The change takes effect when `ring.version` reaches the version in `ChangeAccepted`. It is
         finished when the ring no longer names a joining or leaving node. `announced` holds the

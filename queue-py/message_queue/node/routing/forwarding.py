@@ -99,6 +99,7 @@ class ForwardSender:
             A function that the caller must call if it stops waiting, or None if the operation could
             not be sent. In that case, `done` has been called.
         """
+        # A leader of 0.8.0 would release the message and ignore the delay.
         is_postponement = type(operation) is Nack and operation.unseen and operation.delay_ms
         if is_postponement and not self._can_postpone(position):
             done(_CANNOT_POSTPONE)
