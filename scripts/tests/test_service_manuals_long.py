@@ -58,10 +58,9 @@ def test_store_benchmark(checkout):
 
 def test_queue_benchmarks(checkout):
     (depth,) = shell_lines("docs/speed.md", "A deep queue")
-    _, _, rebalancing, frames, _ = shell_lines("docs/speed.md", "Other features")
+    _, _, rebalancing, _ = shell_lines("docs/speed.md", "Other features")
     assert "kill -9" in checkout.shell(f"{depth} --messages 20000")
     assert "join" in checkout.shell(f"{rebalancing} --messages 1000")
-    assert "aiohttp" in checkout.shell(f"{frames} --rounds 1 --messages 1000")
 
 
 def test_sqs_benchmark(checkout):
