@@ -18,7 +18,6 @@ from message_queue.core.messages import (
     DiskState,
     EpochRecord,
     LogEntry,
-    Put,
     SealRecord,
     Set,
     last_seq,
@@ -41,7 +40,6 @@ from message_queue.core.replication import (
     AckDraft,
     Draft,
     PartitionState,
-    PutDraft,
     RunDraft,
     SetDraft,
 )
@@ -231,8 +229,6 @@ def to_log_entries(drafts: Sequence[Draft], seq: int) -> tuple[LogEntry, ...]:
     entries: list[LogEntry] = []
     for draft in drafts:
         match draft:
-            case PutDraft(meta, body):
-                entries.append(Put(seq, meta, body))
             case RunDraft(meta, bodies):
                 entries.append(put_entry(seq, meta, bodies))
             case AckDraft(targets):

@@ -438,7 +438,7 @@ _MARK_PREFIXES: Final = (
 
 
 encode_meta: Final[Callable[[Meta], bytes]] = msgspec.msgpack.encode
-"""Encodes a meta for `PutDraft.meta`."""
+"""Encodes a meta for `RunDraft.meta`."""
 
 
 def decode_meta(raw: bytes) -> Meta:

@@ -26,7 +26,7 @@ from message_queue.core.delivery.message import (
 from message_queue.core.delivery.results import Result
 from message_queue.core.ids import GENERATED_ID_PREFIX, unpack_lsn
 from message_queue.core.operations import NewMessage, Produce, Purge
-from message_queue.core.replication import AckDraft, Draft, PutDraft, RunDraft, SetDraft
+from message_queue.core.replication import AckDraft, Draft, RunDraft, SetDraft
 from message_queue.core.sequence_sets import SequenceSet, Spans
 
 META_SHARING_MS: Final = 5
@@ -169,7 +169,7 @@ class ProduceBatch(Struct, eq=False):
             meta = DedupeMark(self.queue, dedupe_id, distance, until_ms, moved)
         else:
             meta = DedupeMarks(self.queue, marks, until_ms)
-        return [*drafts, PutDraft(encode_meta(meta), b"")]
+        return [*drafts, RunDraft(encode_meta(meta), (b"",))]
 
     def assign_lsns(self, first: int) -> int:
         """Assign consecutive LSNs, starting at `first`, and return the number of LSNs used."""

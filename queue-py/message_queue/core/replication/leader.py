@@ -30,7 +30,6 @@ from message_queue.core.messages import (
     DiskState,
     LeaveJoint,
     LogEntry,
-    Put,
     Seal,
     Set,
     last_seq,
@@ -44,7 +43,6 @@ from message_queue.core.replication.step import (
     Draft,
     LeadershipAcquired,
     OwnWrite,
-    PutDraft,
     Quorum,
     RunDraft,
     Step,
@@ -243,9 +241,6 @@ class Leadership:
                 entries.append(put_entry(seq, draft.meta, bodies))
                 size += len(draft.meta) + sum(map(len, bodies)) + 4 * len(bodies) + 32
                 seq += len(bodies) - 1
-            elif type(draft) is PutDraft:
-                entries.append(Put(seq, draft.meta, draft.body))
-                size += len(draft.meta) + len(draft.body) + 32
             elif type(draft) is AckDraft:
                 entries.append(Ack(seq, draft.targets))
                 size += 16 * len(draft.targets) + 16

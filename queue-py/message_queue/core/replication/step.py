@@ -98,16 +98,8 @@ class ReplicationConfig(Struct, frozen=True):
 
 
 @final
-class PutDraft(Struct, frozen=True):
-    """A proposed put that has no sequence number yet."""
-
-    meta: bytes
-    body: bytes
-
-
-@final
 class RunDraft(Struct, frozen=True):
-    """Proposed consecutive puts that share a meta."""
+    """Proposed consecutive puts that share a meta, and have no sequence numbers yet."""
 
     meta: bytes
     bodies: tuple[bytes, ...]
@@ -127,7 +119,7 @@ class SetDraft(Struct, frozen=True):
     value: bytes
 
 
-type Draft = PutDraft | RunDraft | AckDraft | SetDraft
+type Draft = RunDraft | AckDraft | SetDraft
 
 
 # Effects

@@ -11,7 +11,7 @@ from message_queue.core.replication import (
     AckDraft,
     ChangeAccepted,
     PartitionState,
-    PutDraft,
+    RunDraft,
 )
 from queue_support.lsn_sets import list_lsns
 from queue_support.peer_frame import Frame
@@ -248,7 +248,7 @@ class Steps(Cluster):
 
     def produce(self, i: int, *names: str) -> None:
         """Propose the named messages at node `i` as one batch."""
-        drafts = tuple(PutDraft(b"", name.encode()) for name in names)
+        drafts = tuple(RunDraft(b"", (name.encode(),)) for name in names)
         first = self._propose(i, drafts, names[0])
         if first is not None:
             epoch = self.pending[names[0]][1] if names[0] in self.pending else self._epoch(i)

@@ -32,7 +32,7 @@ from message_queue.core.operations import (
     Settle,
     ack_statuses_decoder,
 )
-from message_queue.core.replication import AckDraft, Draft, PutDraft, RunDraft, SetDraft
+from message_queue.core.replication import AckDraft, Draft, RunDraft, SetDraft
 from message_queue.node.responses import render, render_optional
 from queue_support.delivery_helpers import flatten_entries, restore
 from queue_support.delivery_invariants import check
@@ -42,10 +42,10 @@ EPOCH = 130
 
 
 def expand_runs(drafts: Iterable[Draft]) -> Iterator[Draft]:
-    """Yield the drafts, with each run expanded into individual puts."""
+    """Yield the drafts, with each run expanded into runs of one put."""
     for draft in drafts:
         if isinstance(draft, RunDraft):
-            yield from (PutDraft(draft.meta, body) for body in draft.bodies)
+            yield from (RunDraft(draft.meta, (body,)) for body in draft.bodies)
         else:
             yield draft
 
@@ -73,7 +73,7 @@ class Harness:
         for draft in expand_runs(drafts):
             self.last_seq += 1
             match draft:
-                case PutDraft(meta, body):
+                case RunDraft(meta, (body,)):
                     self.held[pack_lsn(EPOCH, self.last_seq)] = (meta, body)
                 case AckDraft(targets):
                     for epoch, low, high in targets:

@@ -41,7 +41,6 @@ from message_queue.core.replication import (
     AckDraft,
     Effects,
     PartitionState,
-    PutDraft,
     ReplicationConfig,
     Replicator,
     RunDraft,
@@ -311,7 +310,7 @@ def test_leader_serves_only_while_its_lease_is_valid() -> None:
     assert harness.core.may_serve(PARTITION, harness.now_ms)
     # The leader stops 60 ms before the end of its 600 ms lease, to allow for clock drift.
     assert not harness.core.may_serve(PARTITION, harness.now_ms + 541)
-    batch = (PARTITION, (PutDraft(b"", b"x"),))
+    batch = (PARTITION, (RunDraft(b"", (b"x",)),))
     assert harness.core.propose_all([batch], harness.now_ms + 541)[0] == [0]
 
 
@@ -335,7 +334,7 @@ def test_commit_needs_a_majority_of_durable_copies() -> None:
     harness = Harness(voter_state())
     harness.become_leader()
     [first_seq], effects = harness.core.propose_all(
-        [(PARTITION, (PutDraft(b"", b"x"), AckDraft(((EPOCH_A, 1, 1),))))], harness.now_ms
+        [(PARTITION, (RunDraft(b"", (b"x",)), AckDraft(((EPOCH_A, 1, 1),))))], harness.now_ms
     )
     assert first_seq
     assert (harness.core.epoch(PARTITION), first_seq) == (harness.epoch, 1)
@@ -353,7 +352,7 @@ def test_unneeded_follower_is_spare_under_load() -> None:
 
     def propose_and_get_spare() -> list[int]:
         [first_seq], effects = harness.core.propose_all(
-            [(PARTITION, (PutDraft(b"", b"x"),))], harness.now_ms
+            [(PARTITION, (RunDraft(b"", (b"x",)),))], harness.now_ms
         )
         assert first_seq
         assert [to for to, _ in effects.send] == [0, 2], "both followers still get it"
@@ -422,7 +421,7 @@ def test_run_is_one_entry_with_one_seq_per_put() -> None:
         commit.upto
         for commit in harness.receive(0, AppendReply(PARTITION, harness.epoch, 7, False)).committed
     ] == [7]
-    batch = (PARTITION, (PutDraft(b"", b"x"),))
+    batch = (PARTITION, (RunDraft(b"", (b"x",)),))
     assert harness.core.propose_all([batch], harness.now_ms)[0] == [8]
 
 

@@ -10,7 +10,7 @@ from message_queue.core.delivery.machine import PartitionMachine
 from message_queue.core.delivery.message import DEDUPE_WINDOW_MS
 from message_queue.core.ids import message_id, message_uuid, pack_lsn, parse_id, tag_lsn
 from message_queue.core.operations import NewMessage, Produce
-from message_queue.core.replication import AckDraft, Draft, PutDraft, SetDraft
+from message_queue.core.replication import AckDraft, Draft, RunDraft, SetDraft
 from message_queue.node.responses import render
 from queue_support.delivery_helpers import restore
 
@@ -75,7 +75,7 @@ def test_combined_marks_survive_a_failover_and_expire_together() -> None:
     produce(machine, 0, "a")
     produce(machine, 3, "b", "c")
     _, marks, setting = commit(machine)
-    assert isinstance(marks, PutDraft)
+    assert isinstance(marks, RunDraft)
     assert isinstance(setting, SetDraft)
     successor = PartitionMachine(0, 2 * EPOCH, lambda _: True)
     restore(successor, [(pack_lsn(EPOCH, 4), marks.meta, 0)], {setting.key: setting.value}, b"", 0)
