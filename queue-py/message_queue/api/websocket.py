@@ -16,13 +16,14 @@ from typing import Final, cast
 
 from aiohttp import web
 from websockets.datastructures import Headers
-from websockets.exceptions import InvalidHandshake, PayloadTooBig
+from websockets.exceptions import InvalidHandshake, InvalidHeader, PayloadTooBig
 from websockets.frames import CloseCode, Frame, Opcode
 from websockets.http11 import Request, Response
 from websockets.protocol import State
 from websockets.server import ServerProtocol
 from websockets.typing import Subprotocol
 
+from message_queue.vendor.nodekit.http.errors import ApiError
 from message_queue.vendor.nodekit.http.routes import COMMON_HEADERS
 from message_queue.vendor.nodekit.observability.request_log import log_limit
 from message_queue.vendor.nodekit.system.tasks import set_result_if_pending
@@ -40,10 +41,16 @@ _HIGH_WATER_BYTES: Final = 256 * 1024
 """When the transport has buffered this much, senders must wait until it has drained."""
 _PONG_PREFIX: Final = bytes([0x80 | Opcode.PONG])
 """The first byte of an encoded pong: the FIN bit and the opcode (RFC 6455, 5.2)."""
+_HANDSHAKE_ERRORS: Final = {
+    "connection": "Expected Connection: Upgrade",
+    "sec-websocket-key": "Bad Sec-WebSocket-Key",
+    "sec-websocket-version": "Unsupported WebSocket version",
+}
+"""The stable `error` of the response, by the invalid header."""
 
 
 def _accept(protocol: ServerProtocol, request: web.BaseRequest) -> Response:
-    """Return the response to a client's handshake, or raise `web.HTTPBadRequest`."""
+    """Return the response to a client's handshake, or raise `ApiError` (400)."""
     headers = [
         (name, value)
         for name, value in request.headers.items()
@@ -54,8 +61,13 @@ def _accept(protocol: ServerProtocol, request: web.BaseRequest) -> Response:
         if protocol.handshake_exc is not None:
             raise protocol.handshake_exc
     except InvalidHandshake as error:
-        reason = f"Invalid WebSocket handshake: {str(error)!a}"
-        raise web.HTTPBadRequest(text=reason, headers={"Sec-WebSocket-Version": "13"}) from None
+        header = error.name.lower() if isinstance(error, InvalidHeader) else ""
+        raise ApiError(
+            400,
+            _HANDSHAKE_ERRORS.get(header, "Invalid WebSocket handshake"),
+            headers={"Sec-WebSocket-Version": "13"},
+            detail=str(error).encode(errors="replace").decode(),
+        ) from None
     response.headers.update(request[COMMON_HEADERS])
     return response
 
@@ -72,7 +84,7 @@ class WebSocket(asyncio.Protocol):
     it.
 
     Raises:
-        web.HTTPBadRequest: The handshake is invalid.
+        ApiError: The handshake is invalid.
         ConnectionError: The client has already disconnected.
     """
 

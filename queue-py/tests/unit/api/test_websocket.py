@@ -1,15 +1,16 @@
 """Tests of the server side of a WebSocket, with fragmented and invalid input."""
 
 import asyncio
+import json
 import random
 
 import pytest
-from aiohttp import web
 from websockets.frames import CloseCode, Frame, Opcode
 from websockets.protocol import Protocol, Side
 
 from message_queue.api.frames import SUBPROTOCOL
 from message_queue.api.websocket import WebSocket
+from message_queue.vendor.nodekit.http.errors import ApiError
 from message_queue.vendor.nodekit.http.routes import COMMON_HEADERS
 from testkit.fuzz.harness import upgrade_request
 
@@ -69,19 +70,21 @@ async def test_handshake_selects_subprotocol_and_no_extension() -> None:
 
 
 @pytest.mark.parametrize(
-    "headers",
+    ("headers", "error"),
     [
-        {"Connection": "close"},
-        {"Sec-WebSocket-Version": "8"},
-        {"Sec-WebSocket-Key": "c2hvcnQ="},
-        {"Sec-WebSocket-Key": "\udcff"},
-        {"Sec-WebSocket-Protocol": "a b"},
+        ({"Connection": "close"}, "Expected Connection: Upgrade"),
+        ({"Sec-WebSocket-Version": "8"}, "Unsupported WebSocket version"),
+        ({"Sec-WebSocket-Key": "c2hvcnQ="}, "Bad Sec-WebSocket-Key"),
+        ({"Sec-WebSocket-Key": "\udcff"}, "Bad Sec-WebSocket-Key"),
+        ({"Sec-WebSocket-Protocol": "a b"}, "Invalid WebSocket handshake"),
     ],
 )
-async def test_invalid_handshake_is_rejected(headers: dict[str, str]) -> None:
-    with pytest.raises(web.HTTPBadRequest) as exc_info:
+async def test_invalid_handshake_is_rejected(headers: dict[str, str], error: str) -> None:
+    with pytest.raises(ApiError) as exc_info:
         Connection(headers=HANDSHAKE | headers)
-    assert next(iter(headers)) in exc_info.value.text
+    body = json.loads(exc_info.value.to_json())
+    assert (exc_info.value.status, body["error"]) == (400, error)
+    assert next(iter(headers)) in body["detail"]
 
 
 async def test_messages_are_parsed_from_arbitrary_chunks() -> None:
