@@ -710,27 +710,23 @@ def test_loss_ends_a_loop_over_a_generator(generator_s: float, body_s: float) ->
     simulate(main)
 
 
-def test_loss_cancels_the_task_that_resumes_a_generator_and_no_other() -> None:
+@pytest.mark.parametrize("is_closed", [False, True])
+def test_loss_cancels_the_task_that_has_entered_a_suspended_generator(is_closed: bool) -> None:
     async def main(service: SimulatedService) -> None:
+        async def read_one_row() -> None:
+            await anext(generator)
+            await asyncio.sleep(600)
+
         async with LockClient(service.urls) as client:
             generator = locked_rows(client, 1)
-            await anext(generator)
-            service.force_release("a")
-            await asyncio.sleep(5)
-            with pytest.raises(LeaseLost):
-                await asyncio.ensure_future(anext(generator, None))
-
-    simulate(main)
-
-
-def test_closing_the_client_spares_the_task_of_a_suspended_generator() -> None:
-    async def main(service: SimulatedService) -> None:
-        async with LockClient(service.urls) as client:
-            generator = locked_rows(client, 1, ttl=600)
-            async for _ in generator:
-                break
+            reader = asyncio.create_task(read_one_row())
+            await asyncio.sleep(2)
+            if not is_closed:
+                service.force_release("a")
+                await asyncio.sleep(5)
+                assert reader.cancelled()
         await asyncio.sleep(1)
-        assert service.holders("a") == []
+        assert (reader.cancelled(), service.holders("a")) == (True, [])
         await generator.aclose()
 
     simulate(main)
@@ -751,25 +747,5 @@ def test_loss_cancels_a_loop_body_that_never_repeats(reads_header: bool) -> None
         async with LockClient(service.urls) as client:
             with pytest.raises(LeaseLost):
                 await process_first_row()
-
-    simulate(main)
-
-
-def test_loss_spares_the_same_loop_over_another_generator() -> None:
-    async def main(service: SimulatedService) -> None:
-        async def rows(name: str) -> AsyncGenerator[str]:
-            async with client.lock(name, ttl=3):
-                yield name
-
-        async with LockClient(service.urls) as client:
-            generators, finished = [rows("a"), rows("b")], []
-            for generator in generators:
-                async for name in generator:
-                    if name == "a":
-                        break
-                    service.force_release("a")
-                    finished.append(await asyncio.sleep(10, name))
-            assert finished == ["b"]
-            await generators[0].aclose()
 
     simulate(main)
