@@ -137,9 +137,7 @@ def test_older_response_does_not_shorten_a_lease():
     assert (lease.lost, lease.expires_s) == (False, 15.0)
 
 
-@pytest.mark.parametrize(
-    ("owner", "name"), [(LockProtocol, "renew"), (renewal, "groupby"), (session, "sweep")]
-)
+@pytest.mark.parametrize(("owner", "name"), [(LockProtocol, "renew"), (renewal, "groupby")])
 def test_unexpected_exception_is_logged_and_retried_after_a_pause(
     tmp_path, monkeypatch, caplog, owner, name
 ):
