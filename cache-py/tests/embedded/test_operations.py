@@ -268,7 +268,7 @@ async def test_oversized_value_at_origin_can_be_replaced(
                 await cache.clear()
 
 
-async def test_only_json_is_converted_from_its_charset(tmp_path: Path) -> None:
+async def test_bytes_stay_unchanged_and_json_must_be_unicode(tmp_path: Path) -> None:
     async with nodes(1, tmp_path) as (node,), aiohttp.ClientSession(node.url) as http:
         for content_type, content in (
             ("text/csv; charset=windows-1252", b"caf\xe9;5\x80"),
@@ -282,11 +282,11 @@ async def test_only_json_is_converted_from_its_charset(tmp_path: Path) -> None:
                 assert response.status == 200
             async with http.get("/bytes?key=f", headers=headers) as response:
                 assert await response.read() == content
-        for charset in ("iso-8859-1", "utf-16"):
+        for charset, status, value in (("iso-8859-1", 400, None), ("utf-16", 200, "café")):
             body = f'{{"key":"{charset}","value":"café"}}'.encode(charset)
             headers = {"Content-Type": f"application/json; charset={charset}"}
-            async with http.post("/write", data=body, headers=headers):
-                assert await node.get(charset) == "café"
+            async with http.post("/write", data=body, headers=headers) as response:
+                assert (response.status, await node.get(charset)) == (status, value)
 
 
 async def test_http_routes(tmp_path: Path) -> None:
