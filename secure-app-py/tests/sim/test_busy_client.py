@@ -32,13 +32,17 @@ async def test_long_burst_of_reads_is_not_taken_for_an_outage(pair: SimulatedPai
 async def test_burst_of_reads_does_not_prolong_the_wait_for_a_frozen_primary(
     pair: SimulatedPair,
 ) -> None:
-    async with pair.client() as store:
-        await store.set("k", 1)
-        pair.loop.net.delay_ms = (1, 1)
-        pair.a.pause()
+    async def time_burst(store) -> float:
         started_s = pair.loop.time()
         await asyncio.gather(*(store.get("k") for _ in range(1500)))
-        assert pair.loop.time() - started_s < PRIMARY_WAIT_S + 0.3
+        return pair.loop.time() - started_s
+
+    async with pair.client() as store, pair.client() as other:
+        await store.set("k", 1)
+        pair.loop.net.delay_ms = (1, 1)
+        service_s = await time_burst(other)  # Serving the reads is not part of the wait.
+        pair.a.pause()
+        assert await time_burst(store) - service_s < PRIMARY_WAIT_S + 0.3
 
 
 @simulated()
