@@ -309,7 +309,7 @@ def store_limits() -> Limits:
                 store("node.logins.issuer_keys.MIN_RSA_BITS"),
                 store("node.logins.issuer_keys.MAX_RSA_BITS"),
             ],
-            "bound_claims": [store("node.logins.jwt_entries.MAX_BOUND_VALUES")],
+            "bound_claims": [store("api.credentials.jwt_registry.MAX_BOUND_VALUES")],
             "claim_mappings": [store("vault.jwt_roles.MAX_CLAIM_MAPPINGS")],
             "mapped": [store("api.credentials.jwt_login.MAX_LABEL_CHARACTERS")],
             "fetch": [
@@ -319,10 +319,10 @@ def store_limits() -> Limits:
             ],
         },
         "Watches and load on a store node": {
-            "watches": [store("api.keys.watch.MAX_WATCHERS")],
+            "watches": [store("node.watch.MAX_WATCHERS")],
             "Changes": [
                 same(
-                    store("api.keys.watch.MAX_QUEUED_RECORDS"),
+                    store("node.watch.MAX_QUEUED_RECORDS"),
                     store("storage.view.MAX_REPLAY_RECORDS"),
                 ),
                 store("storage.view.MAX_REPLAY_BYTES"),
