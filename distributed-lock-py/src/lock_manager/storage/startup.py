@@ -32,6 +32,7 @@ from lock_manager.vendor.nodekit.config.errors import DirectoryError
 from lock_manager.vendor.nodekit.config.settings import ConfigError
 from lock_manager.vendor.nodekit.system import remedies
 from lock_manager.vendor.nodekit.system.data_dir import DataDir, is_in_use, locked
+from lock_manager.vendor.nodekit.system.sqlite import require_sqlite
 
 log = logging.getLogger(__name__)
 
@@ -43,6 +44,7 @@ def inspect_for(path: Path, owner: Owner) -> StoreInspection:
         ConfigError: The directory is in use or belongs to another node.
         StoreError: Access is denied, or the disk is full.
     """
+    require_sqlite(3, 15)  # The oldest version that has been tested.
     with startup_errors(path):
         check_owner(path, owner)
         if is_in_use(path):
