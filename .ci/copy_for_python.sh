@@ -4,6 +4,7 @@
 #
 # This serves the checks that cannot run on the required Python, because a build or a wheel for it is
 # missing. The copy is .run/NAME. Everything in it is replaced, except for its own .run directory.
+# For a Python without the `lazy` keyword, the copy's lazy imports become ordinary ones.
 set -euo pipefail
 version=${1:?usage: .ci/copy_for_python.sh VERSION NAME}
 copy=.run/${2:?usage: .ci/copy_for_python.sh VERSION NAME}
@@ -22,3 +23,6 @@ git grep -lz '^MIN_PYTHON = ' -- '*.py' | (
     pyproject.toml ./*/pyproject.toml ./*-py/requirements.txt
   echo "$version" >.python-version
 )
+if [ "${version#3.}" -lt 15 ]; then
+  find "$copy" -name .run -prune -o -name '*.py' -exec sed -Ei 's/^( *)lazy (import|from) /\1\2 /' {} +
+fi

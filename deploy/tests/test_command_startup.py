@@ -1,7 +1,7 @@
 """Clients and their commands load no server code, because that can triple their startup time.
 
 They load only the value types that they share with a node. A command that needs more, such as
-`doctor`, imports it inside its function.
+`doctor`, imports it with `lazy`.
 """
 
 import json
@@ -58,6 +58,10 @@ NODE_COMMANDS = dict.fromkeys(PACKAGES, ("dev", "doctor", "init", "serve", "toke
 # The web backends, with the optional dependency of each.
 WEB_BACKENDS = {"blocking.web_cache": "mesi_cache", "django": "django", "flask": "flask_caching"}
 
+needs_lazy_imports = pytest.mark.skipif(
+    not hasattr(sys, "lazy_modules"), reason="the copy for Wine's Python has no lazy imports"
+)
+
 
 def record_loaded_modules(package, import_path, directory):
     """Return the modules that are loaded after each import of a client, and by each command."""
@@ -102,6 +106,18 @@ def find_server_modules(package, name, modules):
     ]
 
 
+@needs_lazy_imports
+@pytest.mark.parametrize("package", PACKAGES)
+def test_help_loads_neither_asyncio_nor_the_client(package, import_path):
+    command = [sys.executable, "-X", "importtime", "-m", package, "--help"]
+    environment = os.environ | {"PYTHONPATH": import_path}
+    result = subprocess.run(command, env=environment, capture_output=True, text=True, check=True)
+    loaded = {line.rpartition("|")[2].strip() for line in result.stderr.splitlines()}
+    assert "click" in loaded
+    assert not loaded & {"asyncio", "logging", "ssl", "subprocess", *SERVER_LIBRARIES}
+
+
+@needs_lazy_imports
 @pytest.mark.cluster
 @pytest.mark.parametrize("package", PACKAGES)
 def test_clients_and_their_commands_load_no_server_code(package, import_path, tmp_path):

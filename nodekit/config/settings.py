@@ -20,7 +20,7 @@ import re
 from collections.abc import Callable, Collection, Mapping, Sequence
 from dataclasses import MISSING, dataclass, field
 from pathlib import Path
-from typing import Any, Literal
+from typing import Any
 
 import click
 
@@ -34,11 +34,6 @@ from .variables import reject_unknown_variables
 
 type Field = dataclasses.Field[Any]
 type _RawValue = tuple[str, str]  # A flag or an environment variable, and its text.
-
-Right = Literal["read", "send", "receive", "write", "admin"]
-"""What an entry of `--tokens_file` permits."""
-COMMON_RIGHTS: tuple[Right, ...] = ("read", "write", "admin")
-"""The rights that every service has."""
 
 MAX_NAME_BYTES = 256
 

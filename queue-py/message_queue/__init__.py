@@ -4,10 +4,35 @@ The asyncio client and its exceptions are available here. The blocking client ha
 `message_queue.blocking`.
 """
 
-from functools import partial
-from typing import TYPE_CHECKING
+from message_queue.vendor import nodekit as _nodekit  # noqa: F401 - checks the version of Python
 
-from message_queue.vendor.nodekit.exports import import_from_client, list_names
+# A node does not load the client. An old Python would reject the `lazy` keyword before
+# it reaches the check above.
+__lazy_modules__ = ["message_queue.client"]
+
+from message_queue.client import (
+    IncompleteList,
+    IncompleteRedrive,
+    InvalidArgument,
+    LeaseLost,
+    Message,
+    MessageId,
+    Misconfigured,
+    OutcomeUnknown,
+    Peeked,
+    PeekedMessage,
+    Published,
+    QueueClient,
+    QueueError,
+    QueueInfo,
+    QueueSettings,
+    Redriven,
+    Refused,
+    TopicInfo,
+    Unavailable,
+    Untrusted,
+    WrongService,
+)
 
 __version__ = "0.8.0"
 __all__ = [
@@ -33,31 +58,3 @@ __all__ = [
     "Untrusted",
     "WrongService",
 ]
-
-if TYPE_CHECKING:
-    from message_queue.client import (
-        IncompleteList,
-        IncompleteRedrive,
-        InvalidArgument,
-        LeaseLost,
-        Message,
-        MessageId,
-        Misconfigured,
-        OutcomeUnknown,
-        Peeked,
-        PeekedMessage,
-        Published,
-        QueueClient,
-        QueueError,
-        QueueInfo,
-        QueueSettings,
-        Redriven,
-        Refused,
-        TopicInfo,
-        Unavailable,
-        Untrusted,
-        WrongService,
-    )
-else:
-    __getattr__ = partial(import_from_client, __name__)
-    __dir__ = partial(list_names, __name__)

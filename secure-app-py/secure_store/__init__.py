@@ -4,33 +4,33 @@ The asyncio client, its results and its exceptions can be imported from this pac
 `secure_store.blocking` has the blocking client.
 """
 
-from functools import partial
-from typing import TYPE_CHECKING
+from secure_store.vendor import nodekit as _nodekit  # noqa: F401 - checks the version of Python
 
-from secure_store.vendor.nodekit.exports import import_from_client, list_names
+# A node does not load the client. An old Python would reject the `lazy` keyword before
+# it reaches the check above.
+__lazy_modules__ = ["secure_store.client"]
 
-if TYPE_CHECKING:
-    from secure_store.client import (
-        Adopted,
-        Change,
-        Conflict,
-        Entry,
-        Forbidden,
-        InvalidArgument,
-        Misconfigured,
-        NewSecretId,
-        NewToken,
-        NotFound,
-        Refused,
-        SecureClient,
-        SecureError,
-        Trust,
-        Unauthenticated,
-        Unavailable,
-        Untrusted,
-        Written,
-        WrongService,
-    )
+from secure_store.client import (
+    Adopted,
+    Change,
+    Conflict,
+    Entry,
+    Forbidden,
+    InvalidArgument,
+    Misconfigured,
+    NewSecretId,
+    NewToken,
+    NotFound,
+    Refused,
+    SecureClient,
+    SecureError,
+    Trust,
+    Unauthenticated,
+    Unavailable,
+    Untrusted,
+    Written,
+    WrongService,
+)
 
 __version__ = "0.8.0"
 __all__ = [
@@ -54,6 +54,3 @@ __all__ = [
     "Written",
     "WrongService",
 ]
-
-__getattr__ = partial(import_from_client, __name__)
-__dir__ = partial(list_names, __name__)

@@ -17,9 +17,6 @@ workers. They are closed when the interpreter exits.
 
 # `CacheNode` loads lazily and needs this class, whose import fails after the main thread ends.
 from concurrent.futures import ThreadPoolExecutor as _ThreadPoolExecutor  # noqa: F401 - see above
-from functools import partial
-from importlib import import_module
-from typing import TYPE_CHECKING
 
 from mesi_cache.blocking.client import CacheClient
 from mesi_cache.blocking.memoized import Memoized
@@ -43,7 +40,7 @@ from mesi_cache.errors import (
     WrongService,
 )
 from mesi_cache.vendor.nodekit.config.errors import ConfigError
-from mesi_cache.vendor.nodekit.exports import list_names
+lazy from mesi_cache.blocking.node import CacheNode  # A client loads no server code.
 
 __all__ = [
     "CacheClient",
@@ -69,15 +66,3 @@ __all__ = [
     "VersionMismatch",
     "WrongService",
 ]
-
-if TYPE_CHECKING:
-    from mesi_cache.blocking.node import CacheNode
-else:
-
-    def __getattr__(name: str) -> object:
-        """Import `CacheNode` on first use, so that a client loads no server code."""
-        if name == "CacheNode":
-            return import_module(f"{__name__}.node").CacheNode
-        raise AttributeError(f"module {__name__!r} has no attribute {name!r}")
-
-    __dir__ = partial(list_names, __name__)

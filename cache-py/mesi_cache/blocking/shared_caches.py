@@ -5,6 +5,7 @@ from typing import Any, NamedTuple
 from mesi_cache.blocking.base import BlockingCache
 from mesi_cache.blocking.client import CacheClient
 from mesi_cache.blocking.outage_guard import OutageGuard
+lazy from mesi_cache.blocking.node import CacheNode
 
 
 class SharedCache(NamedTuple):
@@ -31,8 +32,6 @@ def get_node(
         raise ValueError("an embedded cache needs a location with one address for each process")
     shared = _nodes.get(frozenset(addresses))
     if shared is None:
-        from mesi_cache.blocking.node import CacheNode  # `ClientCache` loads no server code.
-
         node = CacheNode(addresses, **defaults, **arguments)
         shared = _nodes.setdefault(
             frozenset(addresses), SharedCache(arguments, node, OutageGuard(node))

@@ -6,6 +6,8 @@ from pathlib import Path
 import click
 
 from mesi_cache.vendor.nodekit.cli import commands
+lazy from mesi_cache.storage.integrity.examination import examine, salvage_directory
+lazy from mesi_cache.vendor.nodekit.lifecycle.doctor import run_doctor
 
 
 def add_to(group: commands.Program) -> None:
@@ -56,10 +58,6 @@ def add_to(group: commands.Program) -> None:
         a member had joined. Otherwise, all nodes wait. To keep the keys of the intact members,
         accept the loss on the emptied ones, which works only if none of those had joined.
         """
-        # The other subcommands should not wait for the storage modules to load.
-        from mesi_cache.storage.integrity.examination import examine, salvage_directory
-        from mesi_cache.vendor.nodekit.lifecycle.doctor import run_doctor
-
         sys.exit(
             run_doctor(
                 data_dir,

@@ -1,25 +1,26 @@
 """The `mesi-cache` command: reads and writes, and the subcommands of every service."""
 
-import asyncio
-import secrets
 import shlex
 import sys
 from collections.abc import Awaitable, Callable
 from typing import Any, BinaryIO
+lazy import asyncio
+lazy import secrets
 
 import click
 import msgspec
 
 from mesi_cache.cli import doctor, quorums
 from mesi_cache.cli.members import CacheMembers
-from mesi_cache.client import CacheClient, Row
-from mesi_cache.client.protocol import CANNOT_READ
-from mesi_cache.core.stored_form import unwrap_bytes
-from mesi_cache.errors import CacheError, CacheUnavailable, Misconfigured
-from mesi_cache.vendor.nodekit.cli import commands, dev_cluster, layouts, terminal, token_commands
+from mesi_cache.vendor.nodekit.cli import commands, dev_cluster, layouts, token_commands
 from mesi_cache.vendor.nodekit.cli.members import group as members
-from mesi_cache.vendor.nodekit.client.credentials import Token
 from mesi_cache.vendor.nodekit.deployment import init_command
+lazy from mesi_cache.client import CacheClient, Row
+lazy from mesi_cache.client.protocol import CANNOT_READ
+lazy from mesi_cache.core.stored_form import unwrap_bytes
+lazy from mesi_cache.errors import CacheError, CacheUnavailable, Misconfigured
+lazy from mesi_cache.vendor.nodekit.cli import terminal
+lazy from mesi_cache.vendor.nodekit.client.credentials import Token
 
 TIMEOUT_S = 15.0  # Longer than a request takes with --classroom.
 

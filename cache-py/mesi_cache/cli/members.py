@@ -16,10 +16,10 @@ from mesi_cache.vendor.nodekit.cli.members.adapter import (
     NotMemberError,
     strip_scheme,
 )
-from mesi_cache.vendor.nodekit.client.admin_client import RejectedError
-from mesi_cache.vendor.nodekit.config.cluster_secret import ClusterSecret
 from mesi_cache.vendor.nodekit.config.errors import ConfigError
-from mesi_cache.vendor.nodekit.formats import encoding
+lazy from mesi_cache.vendor.nodekit.client.admin_client import RejectedError
+lazy from mesi_cache.vendor.nodekit.config.cluster_secret import ClusterSecret
+lazy from mesi_cache.vendor.nodekit.formats import encoding
 
 REMOVAL_WAIT_S = 10.0  # The members verify their keys and agree on a view before they respond.
 

@@ -1,14 +1,14 @@
 """The cache's facts for `status --safe_to_stop`."""
 
-import asyncio
 from collections.abc import Iterator, Mapping, Sequence
 from itertools import combinations
 from typing import Any
+lazy import asyncio
 
-from mesi_cache.vendor.nodekit.client import admin_client
-from mesi_cache.vendor.nodekit.client.arguments import Tls
-from mesi_cache.vendor.nodekit.client.credentials import Token
-from mesi_cache.vendor.nodekit.lifecycle.safe_to_stop import NOT_LISTED, Quorum
+lazy from mesi_cache.vendor.nodekit.client import admin_client
+lazy from mesi_cache.vendor.nodekit.client.arguments import Tls
+lazy from mesi_cache.vendor.nodekit.client.credentials import Token
+lazy from mesi_cache.vendor.nodekit.lifecycle.safe_to_stop import NOT_LISTED, Quorum
 
 QUERY_TIMEOUT_S = 2.0
 

@@ -21,9 +21,7 @@ The others make up `CacheClient`. Read them in this order:
 """
 
 # An embedded node imports the shared modules, and must not load the HTTP client with them.
-__lazy_modules__ = ["mesi_cache.client.http_client", "mesi_cache.client.protocol"]
-
-from mesi_cache.client.http_client import CacheClient
-from mesi_cache.client.protocol import Row
+lazy from mesi_cache.client.http_client import CacheClient
+lazy from mesi_cache.client.protocol import Row
 
 __all__ = ["CacheClient", "Row"]

@@ -4,31 +4,31 @@ This module exports the asyncio client and its exceptions. `lock_manager.blockin
 names for programs without asyncio.
 """
 
-from functools import partial
-from typing import TYPE_CHECKING
+from lock_manager.vendor import nodekit as _nodekit  # noqa: F401 - checks the version of Python
 
-from lock_manager.vendor.nodekit.exports import import_from_client, list_names
+# A node does not load the client. An old Python would reject the `lazy` keyword before
+# it reaches the check above.
+__lazy_modules__ = ["lock_manager.client"]
 
-if TYPE_CHECKING:
-    from lock_manager.client import (
-        AmbiguousHold,
-        DeadlockDetected,
-        Holder,
-        InvalidArgument,
-        LeaseLost,
-        Lock,
-        LockClient,
-        LockError,
-        LockHandle,
-        LockHeld,
-        LockTimeout,
-        Misconfigured,
-        NestedLock,
-        Refused,
-        Unavailable,
-        Untrusted,
-        WrongService,
-    )
+from lock_manager.client import (
+    AmbiguousHold,
+    DeadlockDetected,
+    Holder,
+    InvalidArgument,
+    LeaseLost,
+    Lock,
+    LockClient,
+    LockError,
+    LockHandle,
+    LockHeld,
+    LockTimeout,
+    Misconfigured,
+    NestedLock,
+    Refused,
+    Unavailable,
+    Untrusted,
+    WrongService,
+)
 
 __version__ = "0.8.0"
 __all__ = [
@@ -50,6 +50,3 @@ __all__ = [
     "Untrusted",
     "WrongService",
 ]
-
-__getattr__ = partial(import_from_client, __name__)
-__dir__ = partial(list_names, __name__)

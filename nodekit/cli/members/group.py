@@ -1,18 +1,19 @@
 """The arguments, output and exit codes of the `members` commands."""
 
-import asyncio
 from collections.abc import Awaitable, Callable, Mapping
 from functools import partial
 from typing import Any
+lazy import asyncio
 
 import click
 
-from ...config.addresses import parse_advertised_address
-from ...config.settings import node_name
-from .. import commands, terminal
-from . import changes
+from .. import commands
 from .adapter import Adapter, Member, print_members
-from .status_lines import StatusLines
+lazy from ...config.addresses import parse_advertised_address
+lazy from ...config.settings import node_name
+lazy from .. import terminal
+lazy from . import changes
+lazy from .status_lines import StatusLines
 
 EXIT_INTERRUPTED = 130  # 128 + SIGINT.
 _CONTINUES = "A change that has begun continues. Run the command again to wait for it."

@@ -3,37 +3,44 @@
 Each function imports the record types itself, so that the other subcommands do not load them.
 """
 
-import asyncio
-import hashlib
 import os
-import secrets
 import time
 from collections.abc import Iterator
 from contextlib import suppress
 from pathlib import Path
-from tempfile import SpooledTemporaryFile
-from typing import TYPE_CHECKING, Any, BinaryIO, Final
+from typing import Any, BinaryIO, Final
+lazy import asyncio
+lazy import hashlib
+lazy import secrets
+lazy from tempfile import SpooledTemporaryFile
 
 import click
 import msgspec
 
-from message_queue.cli.backup_streams import (
+from message_queue.cli.program import administer, connection_options, main
+from message_queue.vendor.nodekit.cli import commands
+lazy from message_queue.cli.backup_file import (
+    BackupWriter,
+    Contents,
+    InvalidBackupError,
+    read_records,
+)
+lazy from message_queue.cli.backup_pages import PageMerger
+lazy from message_queue.cli.backup_streams import (
     STANDARD_STREAM,
     is_pipe,
     is_standard_output,
     open_destination,
     open_source,
 )
-from message_queue.cli.program import administer, connection_options, main
-from message_queue.client import IncompleteList
-from message_queue.client.administration import Administrator
-from message_queue.vendor.nodekit.cli import commands, progress, terminal
-from message_queue.vendor.nodekit.client import admin_client
-from message_queue.vendor.nodekit.client.credentials import Token
-
-if TYPE_CHECKING:
-    from message_queue.cli.backup_file import Contents
-    from message_queue.core.backup_records import BackupRecord
+lazy from message_queue.client import IncompleteList
+lazy from message_queue.client.administration import Administrator
+lazy from message_queue.core.backup_records import BackupPage, BackupRecord, MessageRecord
+lazy from message_queue.core.kept_retention import KeptRetention
+lazy from message_queue.core.operations import MAX_BATCH
+lazy from message_queue.vendor.nodekit.cli import progress, terminal
+lazy from message_queue.vendor.nodekit.client import admin_client
+lazy from message_queue.vendor.nodekit.client.credentials import Token
 
 MAX_REQUEST_BYTES: Final = 1 << 20
 MAX_HELD_BYTES: Final = 32 << 20
@@ -86,10 +93,6 @@ def backup(url: tuple[str, ...], token: Token | None, force: bool, file: str) ->
     Pending copies are written last. If they exceed 32 MiB, the command holds them in a private
     temporary file in TMPDIR until then.
     """
-    from message_queue.cli.backup_file import BackupWriter
-    from message_queue.cli.backup_pages import PageMerger
-    from message_queue.core.backup_records import BackupPage
-
     if not is_pipe(file) and Path(file).exists() and not (force and Path(file).is_file()):
         commands.fail(f"{file} exists: choose another name, or replace a file with --force", 1)
 
@@ -184,10 +187,6 @@ def restore(
     Windows PowerShell 5 changes the encoding of piped text, so use files or cmd there, for `backup`
     too.
     """
-    from message_queue.cli.backup_file import InvalidBackupError
-    from message_queue.core.backup_records import MessageRecord
-    from message_queue.core.kept_retention import KeptRetention
-
     name = "standard input" if file == STANDARD_STREAM else file
 
     def check_cluster(contents: Contents) -> None:
@@ -255,8 +254,6 @@ def _run_number(random_part: int, contents: Contents) -> int:
 
 def _check(source: BinaryIO, selection: frozenset[str]) -> Contents:
     """Read a whole backup, and summarize its selected records. Raise `InvalidBackupError`."""
-    from message_queue.cli.backup_file import Contents, InvalidBackupError, read_records
-
     contents, size = Contents(selection=selection), source.seek(0, os.SEEK_END)
     records = read_records(source, contents)
     for record, _ in progress.track("Checking", records, size, lambda r: r[1]):
@@ -272,10 +269,6 @@ def _check(source: BinaryIO, selection: frozenset[str]) -> Contents:
 
 def _batches(source: BinaryIO, contents: Contents) -> Iterator[list[BackupRecord]]:
     """Split the selected records into requests. Messages that were pending in a topic come last."""
-    from message_queue.cli.backup_file import read_records
-    from message_queue.core.backup_records import MessageRecord
-    from message_queue.core.operations import MAX_BATCH
-
     batch: list[BackupRecord] = []
     batch_bytes = declarations = 0
     for wants_pending in (False, True) if contents.has_pending else (False,):

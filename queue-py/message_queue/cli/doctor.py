@@ -5,6 +5,7 @@ from pathlib import Path
 
 from message_queue.cli.program import main
 from message_queue.vendor.nodekit.cli.commands import data_dir_option, doctor_options
+lazy from message_queue.node.lifecycle.doctor import run
 
 
 @main.command()
@@ -37,7 +38,4 @@ def doctor(data_dir: Path, prepare: str | None, accept_data_loss: bool) -> None:
     power failure. /readyz then warns until you run --accept_data_loss, which you can do on one node
     at a time.
     """
-    # The other subcommands start faster without the node's modules.
-    from message_queue.node.lifecycle.doctor import run
-
     sys.exit(run(data_dir, prepare=prepare, accept_data_loss=accept_data_loss))

@@ -6,7 +6,7 @@ from collections.abc import Sequence
 import click
 
 from message_queue.cli.program import call, connection_options, main
-from message_queue.vendor.nodekit.cli import commands, progress, terminal
+from message_queue.vendor.nodekit.cli import commands
 from message_queue.vendor.nodekit.cli.members import group
 from message_queue.vendor.nodekit.cli.members.adapter import (
     COMMON_COLUMNS,
@@ -16,8 +16,9 @@ from message_queue.vendor.nodekit.cli.members.adapter import (
     MemberState,
     NotMemberError,
 )
-from message_queue.vendor.nodekit.client.admin_client import RejectedError
-from message_queue.vendor.nodekit.client.credentials import Token
+lazy from message_queue.vendor.nodekit.cli import progress, terminal
+lazy from message_queue.vendor.nodekit.client.admin_client import RejectedError
+lazy from message_queue.vendor.nodekit.client.credentials import Token
 
 POLL_INTERVAL_S = 0.2
 _ADD_HELP = """

@@ -9,8 +9,11 @@ from typing import Any, get_args
 import click
 import msgspec
 
-from message_queue.cli.quorums import find_quorums
-from message_queue.client import (
+from message_queue.vendor.nodekit.cli import commands, dev_cluster, layouts, token_commands
+from message_queue.vendor.nodekit.config.rights import Right
+from message_queue.vendor.nodekit.deployment import init_command
+lazy from message_queue.cli.quorums import find_quorums
+lazy from message_queue.client import (
     IncompleteList,
     OutcomeUnknown,
     QueueError,
@@ -19,20 +22,12 @@ from message_queue.client import (
     TopicInfo,
     Unavailable,
 )
-from message_queue.client.administration import Administrator
-from message_queue.client.errors import InvalidArgument, Misconfigured
-from message_queue.vendor.nodekit.cli import (
-    commands,
-    dev_cluster,
-    layouts,
-    terminal,
-    token_commands,
-)
-from message_queue.vendor.nodekit.client import admin_client
-from message_queue.vendor.nodekit.client.credentials import Token
-from message_queue.vendor.nodekit.config.settings import Right
-from message_queue.vendor.nodekit.deployment import init_command
-from message_queue.vendor.nodekit.lifecycle.safe_to_stop import Quorum
+lazy from message_queue.client.administration import Administrator
+lazy from message_queue.client.errors import InvalidArgument, Misconfigured
+lazy from message_queue.vendor.nodekit.cli import terminal
+lazy from message_queue.vendor.nodekit.client import admin_client
+lazy from message_queue.vendor.nodekit.client.credentials import Token
+lazy from message_queue.vendor.nodekit.lifecycle.safe_to_stop import Quorum
 
 
 def _find_quorums(statuses: Mapping[str, Any]) -> Iterator[Quorum | str]:

@@ -21,12 +21,20 @@ from message_queue.cli.program import (
     to_json_line,
     yes_option,
 )
-from message_queue.client import IncompleteRedrive, QueueInfo, QueueSettings, Redriven, Unavailable
-from message_queue.client.administration import Administrator, MessageState, check_message_id
-from message_queue.vendor.nodekit.cli import commands, progress, terminal
+from message_queue.client.options import MessageState
+from message_queue.vendor.nodekit.cli import commands
 from message_queue.vendor.nodekit.cli.commands import combine_options
-from message_queue.vendor.nodekit.client.credentials import Token
-from message_queue.vendor.nodekit.formats.json_codec import decode_raw_fields, unquote_json
+lazy from message_queue.client import (
+    IncompleteRedrive,
+    QueueInfo,
+    QueueSettings,
+    Redriven,
+    Unavailable,
+)
+lazy from message_queue.client.administration import Administrator, check_message_id
+lazy from message_queue.vendor.nodekit.cli import progress, terminal
+lazy from message_queue.vendor.nodekit.client.credentials import Token
+lazy from message_queue.vendor.nodekit.formats.json_codec import decode_raw_fields, unquote_json
 
 PURGE_WAIT_S = 60.0
 """How long a node may need to remove a large queue's messages."""

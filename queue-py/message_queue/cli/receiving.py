@@ -1,10 +1,10 @@
 """The subcommands that consume messages: `receive` and `work`."""
 
-import asyncio
 import signal
 import sys
 from collections.abc import AsyncIterator
 from contextlib import aclosing, asynccontextmanager
+lazy import asyncio
 
 import click
 
@@ -15,15 +15,15 @@ from message_queue.cli.program import (
     main,
     to_json_line,
 )
-from message_queue.client import Message, QueueClient, QueueError, Refused
-from message_queue.client._retries import DEFAULT_RETRY_DELAY_S
-from message_queue.client.delivery import Delivery
-from message_queue.client.idle import MIN_IDLE_S
-from message_queue.client.message import delivery_of
-from message_queue.client.subscription import Subscription
-from message_queue.vendor.nodekit.cli import commands, subprocesses, terminal
-from message_queue.vendor.nodekit.client.credentials import Token
-from message_queue.vendor.nodekit.formats.json_codec import unquote_json
+from message_queue.client.options import DEFAULT_RETRY_DELAY_S, MIN_IDLE_S
+from message_queue.vendor.nodekit.cli import commands
+lazy from message_queue.client import Message, QueueClient, QueueError, Refused
+lazy from message_queue.client.delivery import Delivery
+lazy from message_queue.client.message import delivery_of
+lazy from message_queue.client.subscription import Subscription
+lazy from message_queue.vendor.nodekit.cli import subprocesses, terminal
+lazy from message_queue.vendor.nodekit.client.credentials import Token
+lazy from message_queue.vendor.nodekit.formats.json_codec import unquote_json
 
 MAX_PREFETCH = 100
 # Windows and Linux limit each environment variable, and macOS limits their total size.

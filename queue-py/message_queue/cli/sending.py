@@ -8,8 +8,6 @@ from typing import Any, cast
 
 import click
 
-from message_queue.blocking import Published, QueueClient
-from message_queue.cli.lines import Line, LineError, read_lines
 from message_queue.cli.program import (
     Seconds,
     administer,
@@ -18,11 +16,14 @@ from message_queue.cli.program import (
     find_visible_queue,
     main,
 )
-from message_queue.client.errors import Refused
-from message_queue.vendor.nodekit.cli import commands, terminal
+from message_queue.vendor.nodekit.cli import commands
 from message_queue.vendor.nodekit.cli.commands import combine_options
-from message_queue.vendor.nodekit.client.credentials import Token
-from message_queue.vendor.nodekit.formats.json_codec import to_json
+lazy from message_queue.blocking import Published, QueueClient
+lazy from message_queue.cli.lines import Line, LineError, read_lines
+lazy from message_queue.client.errors import Refused
+lazy from message_queue.vendor.nodekit.cli import terminal
+lazy from message_queue.vendor.nodekit.client.credentials import Token
+lazy from message_queue.vendor.nodekit.formats.json_codec import to_json
 
 MAX_BATCH_MESSAGES = 100
 MAX_BATCH_BYTES = 256 * 1024

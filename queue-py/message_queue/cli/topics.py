@@ -14,17 +14,18 @@ from message_queue.cli.program import (
     print_removal,
     yes_option,
 )
-from message_queue.client.administration import (
+from message_queue.vendor.nodekit.cli import commands
+lazy from message_queue.client.administration import (
     Administrator,
     describe_replaced,
     describe_topic,
     find_subscription,
     store_subscription,
 )
-from message_queue.client.requests import encode_argument
-from message_queue.vendor.nodekit.cli import commands, terminal
-from message_queue.vendor.nodekit.client.credentials import Token
-from message_queue.vendor.nodekit.formats.strict_json import check_unique_keys
+lazy from message_queue.client.requests import encode_argument
+lazy from message_queue.vendor.nodekit.cli import terminal
+lazy from message_queue.vendor.nodekit.client.credentials import Token
+lazy from message_queue.vendor.nodekit.formats.strict_json import check_unique_keys
 
 
 @main.command(short_help="List the topics and their subscriptions.")

@@ -19,8 +19,9 @@ suspended or the cluster is unreachable for too long. Another consumer may then 
 In that case, `message.lost` becomes true and `async with message` raises `LeaseLost`.
 """
 
-from message_queue.client.administration import IncompleteList, IncompleteRedrive
-from message_queue.client.errors import (
+# `--help` imports `options`, and must not load the whole client with it.
+lazy from message_queue.client.administration import IncompleteList, IncompleteRedrive
+lazy from message_queue.client.errors import (
     InvalidArgument,
     LeaseLost,
     Misconfigured,
@@ -31,9 +32,9 @@ from message_queue.client.errors import (
     Untrusted,
     WrongService,
 )
-from message_queue.client.message import Message
-from message_queue.client.queue_client import MessageId, Published, QueueClient
-from message_queue.client.results import (
+lazy from message_queue.client.message import Message
+lazy from message_queue.client.queue_client import MessageId, Published, QueueClient
+lazy from message_queue.client.results import (
     Peeked,
     PeekedMessage,
     QueueInfo,

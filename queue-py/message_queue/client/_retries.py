@@ -5,8 +5,6 @@ from typing import Any, Final
 
 from message_queue.client.items import Reply
 
-DEFAULT_RETRY_DELAY_S: Final = 2
-"""With this first delay, the default five attempts outlast an outage of 30 seconds."""
 MAX_RETRY_DELAY_S: Final = 3_600
 MAX_DOUBLINGS: Final = 64  # Keeps the factor within the range of a float.
 

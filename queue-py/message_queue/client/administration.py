@@ -5,7 +5,7 @@ import logging
 from abc import ABC, abstractmethod
 from collections.abc import Callable, Mapping
 from functools import partial
-from typing import Any, Literal
+from typing import Any
 
 import msgspec
 from msgspec import UNSET, UnsetType
@@ -18,6 +18,7 @@ from message_queue.client.errors import (
     invalid_argument,
     refusal,
 )
+from message_queue.client.options import MessageState
 from message_queue.client.requests import check_name, encode_argument, quote_name
 from message_queue.client.results import Peeked, QueueInfo, QueueSettings, Redriven, TopicInfo
 from message_queue.core.ids import parse_id
@@ -31,8 +32,6 @@ from message_queue.vendor.nodekit.client.single_copy import send_once
 from message_queue.vendor.nodekit.formats.json_codec import decode, encode
 
 log = logging.getLogger(__name__)
-
-MessageState = Literal["ready", "in_flight", "delayed"]
 
 REDRIVE_POLL_INTERVAL_S = 0.2
 REDRIVE_STALL_S = 5.0

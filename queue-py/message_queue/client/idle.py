@@ -11,7 +11,6 @@ from message_queue.client.administration import Administrator, find_queue
 from message_queue.vendor.nodekit.client.failover import limits_for
 from message_queue.vendor.nodekit.client.group import NodeGroup
 
-MIN_IDLE_S: Final = 0.1
 FAILOVER_S: Final = 3.0
 """How much longer to wait if a queue has ready messages although none has arrived."""
 MAX_PEEKED: Final = 1000

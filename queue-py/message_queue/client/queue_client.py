@@ -8,14 +8,14 @@ from dataclasses import dataclass
 from types import TracebackType
 from typing import Any, Self, TypeForm
 
-from message_queue.client._retries import DEFAULT_RETRY_DELAY_S
 from message_queue.client.administration import Administration
 from message_queue.client.bodies import UNTYPED, create_decoder, encode_body
 from message_queue.client.delivery import check
 from message_queue.client.errors import QueueError, invalid_argument
-from message_queue.client.idle import MIN_IDLE_S, IdleCheck
+from message_queue.client.idle import IdleCheck
 from message_queue.client.items import Reply
 from message_queue.client.message import Message
+from message_queue.client.options import DEFAULT_RETRY_DELAY_S, MIN_IDLE_S
 from message_queue.client.requests import (
     check_name,
     encode_argument,

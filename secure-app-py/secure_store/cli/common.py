@@ -1,7 +1,4 @@
-"""Output and access to a node's files, shared by the admin commands.
-
-The client commands also import this module, so it imports the node's modules only in functions.
-"""
+"""Output and access to a node's files, shared by the admin commands."""
 
 import os
 import sys
@@ -10,16 +7,15 @@ from contextlib import suppress
 from dataclasses import dataclass
 from datetime import UTC, datetime
 from pathlib import Path
-from typing import TYPE_CHECKING
 
 import click
 
 from secure_store.cli.parsing import option_group
 from secure_store.vendor.nodekit.config.errors import ConfigError
-
-if TYPE_CHECKING:
-    from secure_store.storage.keyring import Keyring
-
+lazy from secure_store.config import valid_name
+lazy from secure_store.storage.data_dir import stored_identity
+lazy from secure_store.storage.keyring import Keyring, open_keyring
+lazy from secure_store.vendor.nodekit.system.data_dir import DamagedIdentityError
 
 TOKEN_VARIABLE = "SECURE_STORE_TOKEN"  # noqa: S105 - the name of the variable
 SECRET_ID_VARIABLE = "SECURE_STORE_SECRET_ID"  # noqa: S105 - the name of the variable
@@ -52,8 +48,6 @@ class NodeOptions:
 
     def resolve_data_dir(self) -> Path:
         """Return `--data_dir`, or the default directory for `--id`."""
-        from secure_store.config import valid_name
-
         if self.data_dir is not None:
             return expand_path(self.data_dir)
         if self.id is None:
@@ -70,10 +64,6 @@ class NodeOptions:
 
     def open(self) -> tuple[Path, Keyring]:
         """Return the data directory and its keyring, without modifying any file."""
-        from secure_store.storage.data_dir import stored_identity
-        from secure_store.storage.keyring import open_keyring
-        from secure_store.vendor.nodekit.system.data_dir import DamagedIdentityError
-
         data_dir = self.resolve_data_dir()
         keyring_path = data_dir / "keyring.json"
         if not keyring_path.exists():

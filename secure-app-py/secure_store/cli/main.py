@@ -5,18 +5,31 @@ node's conventions. The client commands follow those of the other services' comm
 """
 
 import sys
-from pkgutil import resolve_name
+from collections.abc import Callable
 from typing import Any
 
 import click
 
 from secure_store.cli import remote
 from secure_store.cli.client import run, secrets, transfer
-from secure_store.cli.cluster import members, quorums
+from secure_store.cli.cluster import members
 from secure_store.cli.program import client_options, exit_on_error, main, run_or_exit
 from secure_store.cli.remote import ConnectionOptions
 from secure_store.vendor.nodekit.cli import commands
-from secure_store.vendor.nodekit.system import process
+lazy from secure_store.cli.access.approles import approle_group
+lazy from secure_store.cli.access.login import login_command
+lazy from secure_store.cli.access.policies import policy_group
+lazy from secure_store.cli.access.tokens import token_group
+lazy from secure_store.cli.cluster import quorums
+lazy from secure_store.cli.cluster.init import init_command
+lazy from secure_store.cli.cluster.promote import promote_command
+lazy from secure_store.cli.maintenance.audit import audit_group
+lazy from secure_store.cli.maintenance.backup import backup_command, restore_command
+lazy from secure_store.cli.maintenance.doctor import doctor_command
+lazy from secure_store.cli.maintenance.keys import cert_command, key_group
+lazy from secure_store.cli.maintenance.quarantine import quarantine_command
+lazy from secure_store.vendor.nodekit.system import process
+lazy from secure_store.witness import server
 
 __all__ = ["main"]
 
@@ -28,18 +41,13 @@ class LazyCommand(click.Command):
 
     Args:
         name: The name of the command.
-        target: The real command in this package, as `module:attribute`.
+        load: A function that returns the real command from a lazy import.
         short_help: The summary in the group's help.
     """
 
-    def __init__(self, name: str, target: str, short_help: str) -> None:
+    def __init__(self, name: str, load: Callable[[], click.Command], short_help: str) -> None:
         super().__init__(name, short_help=short_help)
-        self._target = target
-
-    def load(self) -> click.Command:
-        """Import and return the real command."""
-        command: click.Command = resolve_name(f"secure_store.cli.{self._target}")
-        return command
+        self.load = load
 
     def make_context(
         self,
@@ -55,37 +63,31 @@ class LazyCommand(click.Command):
 
 
 ADMIN_COMMANDS = (
-    LazyCommand(
-        "approle", "access.approles:approle_group", "Manage AppRoles, with which machines log in."
-    ),
-    LazyCommand("audit", "maintenance.audit:audit_group", "Verify or archive an audit log."),
-    LazyCommand("backup", "maintenance.backup:backup_command", "Create or verify a backup."),
-    LazyCommand(
-        "cert", "maintenance.keys:cert_command", "Generate a self-signed certificate and its key."
-    ),
+    LazyCommand("approle", lambda: approle_group, "Manage AppRoles, with which machines log in."),
+    LazyCommand("audit", lambda: audit_group, "Verify or archive an audit log."),
+    LazyCommand("backup", lambda: backup_command, "Create or verify a backup."),
+    LazyCommand("cert", lambda: cert_command, "Generate a self-signed certificate and its key."),
     LazyCommand(
         "doctor",
-        "maintenance.doctor:doctor_command",
+        lambda: doctor_command,
         "Check a node's stored data and configuration.",
     ),
-    LazyCommand("init", "cluster.init:init_command", "Prepare the files for a new pair."),
-    LazyCommand("key", "maintenance.keys:key_group", "Generate a master key, or rotate keys."),
+    LazyCommand("init", lambda: init_command, "Prepare the files for a new pair."),
+    LazyCommand("key", lambda: key_group, "Generate a master key, or rotate keys."),
     LazyCommand(
         "login",
-        "access.login:login_command",
+        lambda: login_command,
         "Log in with an AppRole or a JWT, and print the new token.",
     ),
-    LazyCommand("policy", "access.policies:policy_group", "Show, change and test policies."),
-    LazyCommand("promote", "cluster.promote:promote_command", "Make a replica the primary."),
+    LazyCommand("policy", lambda: policy_group, "Show, change and test policies."),
+    LazyCommand("promote", lambda: promote_command, "Make a replica the primary."),
     LazyCommand(
         "quarantine",
-        "maintenance.quarantine:quarantine_command",
+        lambda: quarantine_command,
         "Show the writes that were lost in a forced promotion.",
     ),
-    LazyCommand(
-        "restore", "maintenance.backup:restore_command", "Restore a data directory from a backup."
-    ),
-    LazyCommand("token", "access.tokens:token_group", "Create, list, renew and revoke tokens."),
+    LazyCommand("restore", lambda: restore_command, "Restore a data directory from a backup."),
+    LazyCommand("token", lambda: token_group, "Create, list, renew and revoke tokens."),
 )
 
 
@@ -126,7 +128,5 @@ def status(safe_to_stop: str | None, as_json: bool, connection: ConnectionOption
 @click.pass_context
 def witness(context: click.Context) -> None:
     """Run a witness. It is a server, so it parses its own flags, as `serve` does."""
-    from secure_store.witness import server  # No other command pays for the server's imports.
-
     process.program = f"{context.find_root().command_path} witness"
     sys.exit(server.main(context.args))

@@ -7,10 +7,10 @@ from typing import Any, NoReturn
 
 import click
 
-from secure_store.cli.failures import exit_on_failure
 from secure_store.vendor.nodekit.cli.commands import combine_options
 from secure_store.vendor.nodekit.config.command_line import StrictCommand
-from secure_store.vendor.nodekit.system import process
+lazy from secure_store.cli.failures import exit_on_failure
+lazy from secure_store.vendor.nodekit.system import process
 
 type Decorator = Callable[[Callable[..., Any]], Callable[..., Any]]
 

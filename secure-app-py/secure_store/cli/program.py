@@ -7,14 +7,16 @@ from pathlib import Path
 from secure_store.cli import remote
 from secure_store.cli.common import TOKEN_VARIABLE
 from secure_store.cli.remote import DEFAULT_CERT
-from secure_store.client import (
+from secure_store.vendor.nodekit.cli import commands, dev_cluster, layouts
+from secure_store.vendor.nodekit.config.errors import ConfigError
+lazy from secure_store.cli import dev_credentials
+lazy from secure_store.client import (
     InvalidArgument,
     SecureClient,
     SecureError,
     Unavailable,
 )
-from secure_store.vendor.nodekit.cli import commands, dev_cluster, layouts, terminal
-from secure_store.vendor.nodekit.config.errors import ConfigError
+lazy from secure_store.vendor.nodekit.cli import terminal
 
 DEMO_TOKEN = "token-admin-123"  # noqa: S105 - public, and accepted only on loopback
 
@@ -24,8 +26,6 @@ def _client_environment(directory: Path) -> dict[str, str]:
 
 
 def _prepare_container_node(directory: Path, flags: Sequence[str]) -> dev_cluster.ContainerNode:
-    from secure_store.cli import dev_credentials  # Client commands do not load cryptography.
-
     return dev_credentials.prepare_container_node(directory, flags)
 
 

@@ -4,24 +4,24 @@ The token comes from a file, standard input or the environment. It is never an a
 arguments are visible to other processes and remain in the shell's history.
 """
 
-import asyncio
 import os
 import sys
 from collections.abc import Awaitable, Callable, Sequence
 from dataclasses import dataclass
+lazy import asyncio
 
 import click
 import msgspec
 
 from secure_store.cli.common import TOKEN_VARIABLE, expand_path
-from secure_store.cli.failures import CommandError
 from secure_store.cli.parsing import Decorator, option_group
-from secure_store.client import NewToken, Refused, SecureClient, SecureError, Unavailable
-from secure_store.client.secure_client import parse_node_urls
-from secure_store.client.trust import Trust, trust_from_environment
-from secure_store.vendor.nodekit.client.credentials import Token, follow_token_file
 from secure_store.vendor.nodekit.config.errors import ConfigError
-from secure_store.vendor.nodekit.formats import encoding
+lazy from secure_store.cli.failures import CommandError
+lazy from secure_store.client import NewToken, Refused, SecureClient, SecureError, Unavailable
+lazy from secure_store.client.secure_client import parse_node_urls
+lazy from secure_store.client.trust import Trust, trust_from_environment
+lazy from secure_store.vendor.nodekit.client.credentials import Token, follow_token_file
+lazy from secure_store.vendor.nodekit.formats import encoding
 
 DEFAULT_URL = "https://127.0.0.1:8000"
 DEFAULT_TIMEOUT_S = 10.0

@@ -3,19 +3,17 @@
 import sys
 from collections.abc import Iterator
 from pathlib import Path
-from typing import TYPE_CHECKING
 
 import click
 import msgspec
 
 from lock_manager.cli.program import Connection, connection_options, min_token_option
-from lock_manager.vendor.nodekit.cli import commands, terminal
+from lock_manager.vendor.nodekit.cli import commands
 from lock_manager.vendor.nodekit.config.command_line import StrictCommand
-from lock_manager.vendor.nodekit.formats import encoding, json_codec
-from lock_manager.vendor.nodekit.system import files
-
-if TYPE_CHECKING:
-    from lock_manager.api.backup import Backup, BackupHold
+lazy from lock_manager.api.backup import Backup, BackupHold, is_intact
+lazy from lock_manager.vendor.nodekit.cli import terminal
+lazy from lock_manager.vendor.nodekit.formats import encoding, json_codec
+lazy from lock_manager.vendor.nodekit.system import files
 
 BACKUP_TIMEOUT_S = 600.0
 PART_BYTES = 64 << 10  # Each part is one log entry, which must not block a node's event loop.
@@ -24,9 +22,6 @@ _file_argument = click.argument("file", type=click.Path(dir_okay=False, allow_da
 
 def _parse_backup(data: bytes, source: str) -> Backup:
     """Decode and verify a backup. If it is invalid, print why and exit."""
-    # The other subcommands start faster without the API's schemas.
-    from lock_manager.api.backup import Backup, is_intact
-
     try:
         document = msgspec.json.decode(encoding.decode(data), type=Backup)
     except (msgspec.DecodeError, ValueError, RecursionError) as error:

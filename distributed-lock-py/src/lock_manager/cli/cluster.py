@@ -4,8 +4,9 @@ import click
 
 from lock_manager.cli.members import LockMembers
 from lock_manager.cli.program import Connection, check_utf8, connection_options, min_token_option
-from lock_manager.vendor.nodekit.cli import commands, terminal
+from lock_manager.vendor.nodekit.cli import commands
 from lock_manager.vendor.nodekit.config.command_line import StrictCommand
+lazy from lock_manager.vendor.nodekit.cli import terminal
 
 
 @click.command(
@@ -20,7 +21,7 @@ def transfer(connection: Connection, target: str | None) -> None:
     by itself, but waits for only 1.5 s. The other nodes then hold an ordinary election.
     """
     leader_id = target
-    members = commands.run_or_exit(LockMembers(*connection).fetch()).members
+    members = commands.run_or_exit(LockMembers(connection.urls, connection.token).fetch()).members
     if not any(each.id == target and each.details["role"] == "leader" for each in members):
         body = {"target": target}
         leader_id = connection.request("POST", "/admin/transfer", body=body)["leader_id"]

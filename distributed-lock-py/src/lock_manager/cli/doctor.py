@@ -5,18 +5,21 @@ Each function imports the storage modules itself, so that the other subcommands 
 
 import sys
 from pathlib import Path
-from typing import TYPE_CHECKING
 
 import click
 
 from lock_manager.cli.program import main
 from lock_manager.vendor.nodekit.cli import commands
 from lock_manager.vendor.nodekit.config.command_line import StrictCommand
-from lock_manager.vendor.nodekit.config.settings import ConfigError
-from lock_manager.vendor.nodekit.lifecycle.facts import Condition
-
-if TYPE_CHECKING:
-    from lock_manager.vendor.nodekit.lifecycle.doctor import Findings
+lazy from lock_manager.node.token_floor import choose_token_floor
+lazy from lock_manager.storage import StoreError, directory
+lazy from lock_manager.storage.identity import SERVICE
+lazy from lock_manager.storage.integrity.inspection import REMOVED_REMEDY, inspect_store
+lazy from lock_manager.storage.integrity.salvage import apply_salvage, plan_salvage
+lazy from lock_manager.storage.loading import startup_errors
+lazy from lock_manager.vendor.nodekit.config.settings import ConfigError
+lazy from lock_manager.vendor.nodekit.lifecycle.doctor import Findings, run_doctor
+lazy from lock_manager.vendor.nodekit.lifecycle.facts import Condition
 
 _NOTHING_LEFT = (
     "No usable log is left. Put the files back, or start the node beside an intact majority. "
@@ -45,10 +48,6 @@ def doctor(data_dir: Path, prepare: str | None, accept_data_loss: bool) -> None:
 
     A node that needs a repair and has a new address waits until you remove it and add it again.
     """
-    from lock_manager.storage import StoreError
-    from lock_manager.storage.identity import SERVICE
-    from lock_manager.vendor.nodekit.lifecycle.doctor import run_doctor
-
     try:
         exit_code = run_doctor(
             data_dir,
@@ -64,11 +63,6 @@ def doctor(data_dir: Path, prepare: str | None, accept_data_loss: bool) -> None:
 
 
 def _examine(path: Path) -> Findings:
-    from lock_manager.storage import directory
-    from lock_manager.storage.integrity.inspection import REMOVED_REMEDY, inspect_store
-    from lock_manager.storage.integrity.salvage import plan_salvage
-    from lock_manager.vendor.nodekit.lifecycle.doctor import Findings
-
     if directory.has_staged_store(path):
         raise ConfigError(f"{path} has a store that is being moved into place: start the node once")
     inspection, member, *_, is_removed = inspect_store(path, reads_copy=True)
@@ -86,10 +80,6 @@ def _examine(path: Path) -> Findings:
 
 
 def _salvage(path: Path) -> str:
-    from lock_manager.node.token_floor import choose_token_floor
-    from lock_manager.storage.integrity.salvage import apply_salvage, plan_salvage
-    from lock_manager.storage.loading import startup_errors
-
     if (salvage := plan_salvage(path)) is None:
         raise ConfigError(_NOTHING_LEFT)
     token_floor = choose_token_floor(0, None)

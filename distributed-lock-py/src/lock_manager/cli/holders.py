@@ -1,18 +1,19 @@
 """The subcommands that show the holders of locks and release their locks."""
 
-import asyncio
 from collections.abc import Iterable, Mapping
 from contextlib import aclosing
 from typing import Any
-from urllib.parse import quote
+lazy import asyncio
+lazy from urllib.parse import quote
 
 import click
 
 from lock_manager.cli.program import Connection, check_utf8, connection_options, fail_with
-from lock_manager.client import Holder, LockError
-from lock_manager.vendor.nodekit.cli import commands, terminal
-from lock_manager.vendor.nodekit.client import admin_client
+from lock_manager.vendor.nodekit.cli import commands
 from lock_manager.vendor.nodekit.config.command_line import StrictCommand
+lazy from lock_manager.client import Holder, LockError
+lazy from lock_manager.vendor.nodekit.cli import terminal
+lazy from lock_manager.vendor.nodekit.client import admin_client
 
 
 def describe_holders(holders: Iterable[Mapping[str, Any]]) -> str:

@@ -4,16 +4,17 @@ import shutil
 
 import click
 
-from lock_manager.cli.holding import (
+from lock_manager.cli.program import Connection, check_utf8, connection_options, duration_type
+from lock_manager.vendor.nodekit.cli import commands
+lazy from lock_manager.cli.holding import (
     WARNING_SHARE,
     HeldLock,
     JobOptions,
     LockOptions,
     hold_and_exit,
 )
-from lock_manager.cli.program import Connection, check_utf8, connection_options, duration_type
-from lock_manager.client import LeaseLost
-from lock_manager.vendor.nodekit.cli import commands, subprocesses, terminal
+lazy from lock_manager.client import LeaseLost
+lazy from lock_manager.vendor.nodekit.cli import subprocesses, terminal
 
 DEFAULT_TTL_S = 10.0
 MIN_TTL_S = 0.5

@@ -13,7 +13,7 @@ from lock_manager.vendor.nodekit.cli.members.adapter import (
     MemberState,
     NotMemberError,
 )
-from lock_manager.vendor.nodekit.client.admin_client import RejectedError
+lazy from lock_manager.vendor.nodekit.client.admin_client import RejectedError
 
 _UNAVAILABLE_ROLES = ("unreachable", "rejected", "disconnected")
 _TRANSIENT_REASONS = ("in_progress", "not_ready", "transferring")

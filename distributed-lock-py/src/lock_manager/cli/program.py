@@ -3,16 +3,16 @@
 from collections.abc import Callable
 from functools import wraps
 from pathlib import Path
-from typing import Any, NamedTuple, NoReturn
+from typing import Any, NoReturn
 
 import click
 
 from lock_manager.cli.quorums import find_quorums
-from lock_manager.client import LockClient, LockError, Misconfigured, Unavailable
 from lock_manager.vendor.nodekit.cli import commands, dev_cluster, layouts, token_commands
-from lock_manager.vendor.nodekit.client import admin_client
-from lock_manager.vendor.nodekit.client.credentials import Token
 from lock_manager.vendor.nodekit.deployment import init_command
+lazy from lock_manager.client import LockClient, LockError, Misconfigured, Unavailable
+lazy from lock_manager.vendor.nodekit.client import admin_client
+lazy from lock_manager.vendor.nodekit.client.credentials import Token
 
 RAFT_PORT_OFFSET = 50  # In a development cluster, from each node's HTTP port to its Raft port.
 MAX_DURATION_S = 365 * 86_400
@@ -37,11 +37,12 @@ init_command.add_to(main)
 token_commands.add_to(main)
 
 
-class Connection(NamedTuple):
+class Connection:
     """The nodes that a subcommand contacts, and the token that it sends."""
 
-    urls: tuple[str, ...]
-    token: Token | None
+    def __init__(self, urls: tuple[str, ...], token: Token | None) -> None:
+        self.urls = urls
+        self.token = token
 
     def create_client(self) -> LockClient:
         """Return a client for these nodes. If the settings are invalid, print why and exit."""

@@ -3,7 +3,7 @@
 from collections.abc import Iterator, Mapping
 from typing import Any
 
-from lock_manager.vendor.nodekit.lifecycle.safe_to_stop import Quorum
+lazy from lock_manager.vendor.nodekit.lifecycle.safe_to_stop import Quorum
 
 
 def find_quorums(statuses: Mapping[str, Any]) -> Iterator[Quorum | str]:

@@ -28,6 +28,11 @@ from secure_store.vendor.nodekit.cli.terminal import echo
 from secure_store.vendor.nodekit.config.errors import ConfigError
 from secure_store.vendor.nodekit.system import process
 from secure_store.vendor.nodekit.system.files import unlink, write_durably, write_private
+lazy from secure_store.storage.static_access import (
+    StaticToken,
+    encode_tokens_file,
+    read_tokens_file,
+)
 
 token_group = Group(
     "token",
@@ -300,9 +305,6 @@ def bootstrap_token(file: str, roles: tuple[str, ...], name: str) -> None:
     secret. To keep them, run `token adopt` first. Only putting the same name and secret back makes
     them valid again.
     """
-    # The subcommands that contact a node start faster without its configuration and storage.
-    from secure_store.storage.static_access import StaticToken, encode_tokens_file, read_tokens_file
-
     path = expand_path(file)
     if not name or name != name.strip():
         raise ConfigError(f"--name: {name!r} must not be empty, or start or end with a space")

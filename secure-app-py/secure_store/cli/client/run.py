@@ -4,14 +4,15 @@ import os
 
 import click
 
-from secure_store.cli.client import folders, values
-from secure_store.cli.client.environment import to_run_variables
-from secure_store.cli.client.folders import Secret
 from secure_store.cli.common import SECRET_ID_VARIABLE, TOKEN_VARIABLE
 from secure_store.cli.program import client_options, run_or_exit, warn
 from secure_store.cli.remote import ConnectionOptions
-from secure_store.client import SecureClient, SecureError
-from secure_store.vendor.nodekit.cli import commands, subprocesses
+from secure_store.vendor.nodekit.cli import commands
+lazy from secure_store.cli.client import folders, values
+lazy from secure_store.cli.client.environment import to_run_variables
+lazy from secure_store.cli.client.folders import Secret
+lazy from secure_store.client import SecureClient, SecureError
+lazy from secure_store.vendor.nodekit.cli import subprocesses
 
 
 @click.command(

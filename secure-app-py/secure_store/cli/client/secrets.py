@@ -9,17 +9,18 @@ from typing import Any
 import click
 import msgspec
 
-from secure_store.cli.client import values
 from secure_store.cli.common import format_time
 from secure_store.cli.program import client_options, exit_on_error, run_or_exit, warn
 from secure_store.cli.remote import ConnectionOptions
-from secure_store.client import InvalidArgument, Refused, SecureClient, SecureError, Written
-from secure_store.client.binary import decode_binary, encode_binary
-from secure_store.core.access.policy import has_irregular_segment
-from secure_store.vendor.nodekit.cli import commands, terminal
+from secure_store.vendor.nodekit.cli import commands
 from secure_store.vendor.nodekit.config.command_line import StrictCommand
 from secure_store.vendor.nodekit.config.errors import ConfigError
-from secure_store.vendor.nodekit.formats.json_codec import unquote_json
+lazy from secure_store.cli.client import values
+lazy from secure_store.client import InvalidArgument, Refused, SecureClient, SecureError, Written
+lazy from secure_store.client.binary import decode_binary, encode_binary
+lazy from secure_store.core.access.policy import has_irregular_segment
+lazy from secure_store.vendor.nodekit.cli import terminal
+lazy from secure_store.vendor.nodekit.formats.json_codec import unquote_json
 
 _ASSIGNMENT = re.compile(r"[A-Za-z_][\w.-]*=.")
 _version_option = click.option("--version", type=click.IntRange(1), help="Number of the version.")

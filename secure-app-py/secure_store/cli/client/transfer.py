@@ -6,19 +6,19 @@ from collections.abc import Sequence
 
 import click
 
-from secure_store.cli.client import folders, secret_files, values
-from secure_store.cli.client.environment import to_shell_variables
-from secure_store.cli.client.folders import Secret
-from secure_store.cli.client.secret_files import FileEntry, FileError
 from secure_store.cli.program import client_options, exit_on_error, run_or_exit
 from secure_store.cli.remote import ConnectionOptions
-from secure_store.client import Conflict, Forbidden, Refused, SecureClient, SecureError
-from secure_store.client.binary import decode_binary
-from secure_store.core.access.policy import PolicyError, check_key, has_irregular_segment
-from secure_store.vendor.nodekit.cli import terminal
 from secure_store.vendor.nodekit.config.command_line import StrictCommand
 from secure_store.vendor.nodekit.config.errors import ConfigError
-from secure_store.vendor.nodekit.formats.json_codec import unquote_json
+lazy from secure_store.cli.client import folders, secret_files, values
+lazy from secure_store.cli.client.environment import to_shell_variables
+lazy from secure_store.cli.client.folders import Secret
+lazy from secure_store.cli.client.secret_files import FileEntry, FileError
+lazy from secure_store.client import Conflict, Forbidden, Refused, SecureClient, SecureError
+lazy from secure_store.client.binary import decode_binary
+lazy from secure_store.core.access.policy import PolicyError, check_key, has_irregular_segment
+lazy from secure_store.vendor.nodekit.cli import terminal
+lazy from secure_store.vendor.nodekit.formats.json_codec import unquote_json
 
 MAX_TXN_OPS = 1024  # A node rejects a transaction with more operations.
 _OP_INDEX = re.compile(r"ops\[(\d+)\]")

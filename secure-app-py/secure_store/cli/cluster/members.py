@@ -6,7 +6,6 @@ from typing import Any
 import click
 
 from secure_store.cli import remote
-from secure_store.cli.cluster import quorums
 from secure_store.cli.program import client_options, run_or_exit
 from secure_store.vendor.nodekit.cli import commands
 from secure_store.vendor.nodekit.cli.members.adapter import (
@@ -17,6 +16,7 @@ from secure_store.vendor.nodekit.cli.members.adapter import (
     strip_scheme,
 )
 from secure_store.vendor.nodekit.config.command_line import StrictGroup
+lazy from secure_store.cli.cluster import quorums
 
 _STATUS_COLUMNS = ("role", "epoch", "in_step")
 
