@@ -186,7 +186,8 @@ class WebSocket(asyncio.Protocol):
         elif frame.opcode in (Opcode.TEXT, Opcode.CONT):
             self._fragments += frame.data
             if frame.fin:
-                self._on_message(self._fragments.take_bytes())
+                message, self._fragments = bytes(self._fragments), bytearray()
+                self._on_message(message)
 
     def connection_lost(self, exc: Exception | None) -> None:
         """Mark the connection as closed, and notify the HTTP protocol."""
