@@ -4,7 +4,7 @@
 #
 # This serves the checks that cannot run on the required Python, because a build or a wheel for it is
 # missing. The copy is .run/NAME. Everything in it is replaced, except for its own .run directory.
-# For a Python without the `lazy` keyword, the copy's lazy imports become ordinary ones.
+# For Python 3.14, lazy imports become ordinary ones, and two names of 3.15 get stand-ins.
 set -euo pipefail
 version=${1:?usage: .ci/copy_for_python.sh VERSION NAME}
 copy=.run/${2:?usage: .ci/copy_for_python.sh VERSION NAME}
@@ -25,4 +25,12 @@ git grep -lz '^MIN_PYTHON = ' -- '*.py' | (
 )
 if [ "${version#3.}" -lt 15 ]; then
   find "$copy" -name .run -prune -o -name '*.py' -exec sed -Ei 's/^( *)lazy (import|from) /\1\2 /' {} +
+  # Every package imports one of these files first.
+  git grep -l '^MIN_PYTHON = ' -- '*/__init__.py' | while read -r file; do
+    cat >>"$copy/$file" <<'PYTHON'
+import builtins, typing
+vars(builtins).setdefault("frozendict", type("frozendict", (dict,), {"__module__": "builtins"}))
+typing.TypeForm = type
+PYTHON
+  done
 fi
