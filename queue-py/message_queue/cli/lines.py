@@ -1,7 +1,6 @@
 """Incremental reading of lines from standard input."""
 
 import codecs
-import io
 import re
 from collections.abc import Callable, Iterator
 from itertools import takewhile
@@ -39,13 +38,16 @@ def read_lines(read: Callable[[int], bytes]) -> Iterator[list[Line]]:
     Raises:
         LineError: A line is not UTF-8 or is too long. All earlier lines have been yielded.
     """
-    utf_8 = codecs.getincrementaldecoder("utf-8-sig")("surrogateescape")
-    decoder = io.IncrementalNewlineDecoder(utf_8, translate=True)
-    partial_line, count, is_last = "", 0, False
+    decoder = codecs.getincrementaldecoder("utf-8-sig")("surrogateescape")
+    partial_line, count, is_last, follows_cr = "", 0, False, False
     while not is_last:
         data = read(CHUNK_BYTES)
         is_last = not data
-        *complete, partial_line = (partial_line + decoder.decode(data, is_last)).split("\n")
+        # A CR ends its line immediately, although the LF of a CRLF may be in the next read.
+        decoded = decoder.decode(data.removeprefix(b"\n") if follows_cr else data, is_last)
+        follows_cr = data.endswith(b"\r")
+        decoded = decoded.replace("\r\n", "\n").replace("\r", "\n")
+        *complete, partial_line = (partial_line + decoded).split("\n")
         if is_last and partial_line:
             complete.append(partial_line)
         valid = list(takewhile(lambda text: not _NOT_UTF_8.search(text), complete))

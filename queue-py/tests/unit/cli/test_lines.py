@@ -20,7 +20,7 @@ def test_lines_are_the_same_in_any_chunking(encoding: str, size: int) -> None:
     assert list(lines_of(chunks)) == [(1, "a😀"), (2, ""), (3, "b\u2028c"), (4, "last")]
 
 
-@pytest.mark.parametrize("first", [b"1\n", b"1\r\n"])
+@pytest.mark.parametrize("first", [b"1\n", b"1\r", b"1\r\n"])
 def test_line_is_yielded_before_more_input_is_read(first: bytes) -> None:
     chunks = iter([first, b"2\n"])
     assert next(lines_of(chunks)).text == "1"
