@@ -287,11 +287,6 @@ class StreamConnection:
         finally:
             self._paused_requests -= 1
 
-    def send_item(self, item: bytes) -> None:
-        """Send an item to any node without waiting or retrying. Do nothing if there is no link."""
-        if self._links:
-            self._links[0].send_item(item)
-
     def _failure(
         self, op: str, in_doubt: bool, last_reply: Reply | None, timeout_s: float
     ) -> QueueError:
