@@ -263,11 +263,7 @@ class WebSocket(asyncio.Protocol):
             return
         self._closing = True
         self._timer.cancel()
-        self._timer = self._loop.call_later(_CLOSE_TIMEOUT_S, self._on_close_timeout)
-
-    def _on_close_timeout(self) -> None:
-        self._transport.abort()
-        self._mark_closed()
+        self._timer = self._loop.call_later(_CLOSE_TIMEOUT_S, self.abort)
 
     def abort(self) -> None:
         """Close the connection immediately, without a close handshake."""
