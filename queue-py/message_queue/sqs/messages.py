@@ -354,7 +354,7 @@ class ReceivedMessage(Struct, gc=False, omit_defaults=True):
     Body: str
     Attributes: dict[str, str] | UnsetType = UNSET
     MD5OfMessageAttributes: str | UnsetType = UNSET
-    MessageAttributes: dict[str, dict[str, str]] | UnsetType = UNSET
+    MessageAttributes: AttributeValues | UnsetType = UNSET
 
 
 class AttributeSelection:
@@ -408,14 +408,8 @@ def to_sqs_message(
         and (values := _message_attributes(delivered.headers, selection))
     ):
         message.MD5OfMessageAttributes = attributes_digest(values)
-        message.MessageAttributes = {name: _attribute_json(value) for name, value in values.items()}
+        message.MessageAttributes = values
     return message
-
-
-def _attribute_json(value: AttributeValue) -> dict[str, str]:
-    if value.BinaryValue is not None:
-        return {"BinaryValue": value.BinaryValue, "DataType": value.DataType}
-    return {"StringValue": value.StringValue or "", "DataType": value.DataType}
 
 
 def _message_attributes(

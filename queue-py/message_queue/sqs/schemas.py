@@ -6,7 +6,7 @@ Unknown fields are ignored, because newer SDKs may add some.
 from msgspec import Struct
 
 
-class AttributeValue(Struct, gc=False):
+class AttributeValue(Struct, gc=False, omit_defaults=True):
     """The value of a message attribute. Binary values are base64-encoded."""
 
     DataType: str = ""

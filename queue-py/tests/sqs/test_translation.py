@@ -3,6 +3,7 @@
 from time import time
 from typing import Any
 
+import msgspec
 import pytest
 from botocore.auth import SigV4Auth
 from botocore.awsrequest import AWSRequest
@@ -102,7 +103,7 @@ def test_numeric_header_keeps_its_digits() -> None:
     message_attributes = to_sqs_message(
         stored, "", QueueOptions(), AttributeSelection((), ["All"]), ""
     ).MessageAttributes
-    assert message_attributes == {
+    assert msgspec.to_builtins(message_attributes) == {
         "n": {"StringValue": "12345678901234567.89", "DataType": "Number"}
     }
 
