@@ -136,7 +136,7 @@ _SORT_KEYS: Mapping[str, Callable[[QueueSummary], Any]] = {
 class OverviewHandler:
     """The handler of `GET /overview`.
 
-    `local_stats` and `explain` are `Service.local_queue_stats` and `Service.explain_queues`.
+    `local_stats` and `explain` are `local_queue_stats` and `explain_queues` of `NodeService`.
     """
 
     def __init__(

@@ -1,7 +1,4 @@
-"""The `backup` and `restore` subcommands.
-
-Each function imports the record types itself, so that the other subcommands do not load them.
-"""
+"""The `backup` and `restore` subcommands."""
 
 import os
 import time

@@ -457,7 +457,7 @@ class IndexChunk(NamedTuple):
 
 
 class IndexView:
-    """The index of one partition. It implements `core.delivery.backlog.IndexView`."""
+    """Read access to the index of one partition."""
 
     def __init__(self, index: Index, partition: int) -> None:
         self._index = index
