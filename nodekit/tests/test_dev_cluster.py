@@ -1,11 +1,14 @@
-"""Tests for the port selection and log output of the development cluster."""
+"""Tests for the port selection, failures and log output of the development cluster."""
 
+import asyncio
 import socket
 from pathlib import Path
 
 import pytest
 
 from nodekit.cli import dev_cluster
+from nodekit.observability import background_output
+from nodekit.system import process
 
 
 def _plan(port: int, count: int, _: Path) -> list[dev_cluster.NodeSpec]:
@@ -20,6 +23,18 @@ def test_port_range_moves_when_one_port_is_in_use() -> None:
         assert first_port is not None
         assert first_port > port
         assert (first_port - (port - 1)) % 100 == 0
+
+
+async def test_failure_to_start_a_process_is_raised_unwrapped(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(background_output, "start", lambda _: None)
+    monkeypatch.setattr(process, "create_stop_event", asyncio.Event)
+    cluster = dev_cluster.ClusterSpec(package="some_service", plan=_plan, example_command="")
+    with socket.create_server((dev_cluster.HOST, 0)) as listener:
+        nodes = _plan(listener.getsockname()[1], 1, tmp_path)
+        with pytest.raises((FileNotFoundError, NotADirectoryError)):  # The second is Windows's.
+            await dev_cluster.run_nodes(cluster, nodes, tmp_path / "missing", (), lambda: None)
 
 
 def test_log_line_shows_time_node_and_escaped_message(capsys: pytest.CaptureFixture[str]) -> None:
