@@ -40,6 +40,7 @@ def folder(store: Store, prefix: str) -> dict[str, object]:
     [
         (b"hunter2\n", "hunter2"),
         ("caf\u00e9\r\n".encode("utf-8-sig"), "caf\u00e9"),
+        (b"user\0password", "user\0password"),
         (PRIVATE_KEY, PRIVATE_KEY.decode()),
     ],
 )

@@ -37,11 +37,9 @@ def decode_piped_text(data: bytes) -> str:
         ConfigError: The input is empty, or is not UTF-8 text.
     """
     try:
-        text = encoding.decode(data, "utf-8-sig")
+        text = encoding.decode_stdin(data)
     except encoding.TextError as e:
         raise ConfigError(f"standard input is {e}; if it is binary, {_BINARY_HINT}") from None
-    if "\0" in text:  # UTF-16 without a byte order mark is often valid UTF-8.
-        raise ConfigError(f"standard input contains NUL: convert it to UTF-8, or {_BINARY_HINT}")
     line = text.removesuffix("\r\n" if text.endswith("\r\n") else "\n")
     if not line:
         raise ConfigError('standard input is empty: to store an empty value, pass "" as VALUE')
