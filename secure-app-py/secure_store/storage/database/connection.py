@@ -328,20 +328,6 @@ class Connection:
         self._log_rows += rows
         self._changed = True
 
-    def track_log_cleared(self, position: Position) -> None:
-        """Record that the log is empty and ends at `position`."""
-        self.track_log_change(position, -self._log_rows)
-
-    def reset_summary(self) -> None:
-        """Reset the set hash so that it covers only the rows of `meta`."""
-        self._set_hash = self._rows = 0
-        self._changed = True
-        if self.row_index is not None:
-            self.row_index.remove_all()
-        for name, header in self.db.execute(f"SELECT name, {HEADER_SQL} FROM meta"):  # noqa: S608 - constant
-            if name != SUMMARY_ROW:
-                self.track_insert(meta_aad(name), header)
-
     def read_summary(self) -> IntegritySummary | None:
         """Return the summary of the last commit, or None if the database is empty.
 

@@ -326,17 +326,16 @@ class Database(StateTables):
     def _clear_tables(self) -> None:
         for table in STATE_TABLES:
             self.db.execute(f"DELETE FROM {table}")  # noqa: S608 - constant
-        self.reset_summary()
+        self.rebuild_summary()
 
     def install(self, position: Position, state: DurableState) -> None:
         """Replace the log and the state tables with the staged snapshot, taken at `position`."""
         if self.last().seq:  # Otherwise the tables contain only rows of this snapshot.
-            self.db.execute("DELETE FROM log")
+            self.db.execute("DELETE FROM log")  # The new rows reuse its pages.
             self._clear_tables()
         while self.move_staged_rows():
             pass
-        self.put_meta("applied", encode(position))
-        self.track_log_cleared(position)
+        self.drop_log(position)
         self.save_watermark(AuditWatermark(position.seq, self.load_watermark().line))
         self.save_state(state)
 
@@ -346,7 +345,7 @@ class Database(StateTables):
         """Delete all log records, and mark the tables as being at `position`."""
         self.db.execute("DELETE FROM log")
         self.put_meta("applied", encode(position))
-        self.track_log_cleared(position)
+        self.track_log_change(position, -self._log_rows)
 
     def drop_tokens(self) -> None:
         """Delete all tokens, secret IDs and cached responses."""
@@ -358,10 +357,12 @@ class Database(StateTables):
 
     def rebuild_summary(self) -> None:
         """Recompute the integrity summary. The caller must have verified the rows."""
-        self.reset_summary()
+        self._set_hash = self._rows = 0
+        self._changed = True
+        if self.row_index is not None:
+            self.row_index.remove_all()
         for row_id, header in self._iter_row_headers():
-            if not row_id.startswith(b"meta\0"):
-                self.track_insert(row_id, header)
+            self.track_insert(row_id, header)
 
     def copy_to(self, path: Path) -> None:
         """Atomically write a durable, consistent copy of the database to `path`.

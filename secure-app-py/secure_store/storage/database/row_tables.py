@@ -1,6 +1,7 @@
 """The tables with encrypted rows, for the passes that visit every row."""
 
 from collections.abc import Callable
+from functools import partial
 from typing import Any
 
 from secure_store.storage.database.connection import (
@@ -46,10 +47,6 @@ class Table:
         self.before_first: Any = -(1 << 63) if self.sort_column in ("seq", "id") else ""
 
 
-def _named_aad(table: str) -> Callable[[str], bytes]:
-    return lambda name: named_row_aad(table, name)
-
-
 TABLES = (
     Table("meta", "name", meta_aad, meta_aad),
     Table("log", "seq", log_aad, None),
@@ -60,8 +57,10 @@ TABLES = (
         lambda _, key, version: value_aad(key, version),
         lambda _, key, version: value_aad(key, version),
     ),
-    Table("tokens", "name", _named_aad("tokens"), _named_aad("tokens")),
-    Table("policies", "name", _named_aad("policies"), _named_aad("policies")),
+    Table("tokens", "name", partial(named_row_aad, "tokens"), partial(named_row_aad, "tokens")),
+    Table(
+        "policies", "name", partial(named_row_aad, "policies"), partial(named_row_aad, "policies")
+    ),
     Table(
         "remembered",
         "name, expires_ms",
