@@ -184,7 +184,7 @@ class VerifyResult(msgspec.Struct, frozen=True):
         seq: Sequence number of the first invalid entry, or 0.
         reason: A description of the problem.
         entries: Sequence number of the last valid entry.
-        unanchored: Number of entries after the last anchor.
+        unanchored: Number of entries after the last anchor, or 0 if the log is invalid.
         first: Sequence number of the first entry in the log.
         was_reformatted: Whether an editor has changed line endings or added a byte order mark.
     """
@@ -193,7 +193,7 @@ class VerifyResult(msgspec.Struct, frozen=True):
     seq: int
     reason: str
     entries: int
-    unanchored: int
+    unanchored: int = 0
     first: int = 1
     was_reformatted: bool = False
 
@@ -227,20 +227,20 @@ def verify(
     for raw in lines:
         if not raw.endswith(b"\n"):
             if next(lines, None) is not None:
-                return _failure(
+                return VerifyResult(
                     VerifyCode.EDIT,
                     last_seq + 1,
                     "A line is torn, and others follow it",
                     last_seq,
                 )
             torn = VerifyResult(
-                VerifyCode.TORN, last_seq + 1, "The last line is incomplete", last_seq, 0
+                VerifyCode.TORN, last_seq + 1, "The last line is incomplete", last_seq
             )
             return _compare_with_anchors(last_seq, rewritten_seq, anchors, torn)
         expected_seq = last_seq + 1
         parsed = parse_line(raw)
         if parsed is None:
-            return _failure(VerifyCode.EDIT, expected_seq, "Not a canonical line", last_seq)
+            return VerifyResult(VerifyCode.EDIT, expected_seq, "Not a canonical line", last_seq)
         was_reformatted = was_reformatted or normalize_line(raw) != raw
         line, body = parsed
         if last_seq == 0 and start is not None and _matches_start_marker(start, line, raw, key):
@@ -250,7 +250,7 @@ def verify(
             return _classify_gap(line.seq, expected_seq, lines, last_seq)
         mac = compute_mac(key, previous_mac, body)
         if not hmac.compare_digest(mac.hex(), line.mac):
-            return _failure(
+            return VerifyResult(
                 VerifyCode.EDIT, expected_seq, "The line does not fit its MAC", last_seq
             )
         previous_mac = mac
@@ -267,25 +267,21 @@ def _matches_start_marker(start: StartMarker, line: AuditLine, raw: bytes, key: 
     return is_authentic and (line.seq, digest) == (start.seq, start.line_sha256)
 
 
-def _failure(code: VerifyCode, seq: int, reason: str, last_seq: int) -> VerifyResult:
-    return VerifyResult(code, seq, reason, last_seq, 0)
-
-
 def _classify_gap(
     actual: int, expected: int, remaining_lines: Iterable[bytes], last_seq: int
 ) -> VerifyResult:
     """Report a gap as a reordering if the expected entry appears later, or else as a deletion."""
     if actual < expected:
-        return _failure(
+        return VerifyResult(
             VerifyCode.REORDER, expected, f"Entry {actual} stands in its place", last_seq
         )
     for raw in remaining_lines:
         parsed = parse_line(raw)
         if parsed is not None and parsed.line.seq == expected:
-            return _failure(
+            return VerifyResult(
                 VerifyCode.REORDER, expected, f"Entry {actual} stands before it", last_seq
             )
-    return _failure(VerifyCode.DELETE, expected, f"Missing; entry {actual} follows", last_seq)
+    return VerifyResult(VerifyCode.DELETE, expected, f"Missing; entry {actual} follows", last_seq)
 
 
 def _compare_with_anchors(
@@ -297,18 +293,18 @@ def _compare_with_anchors(
     last_anchor_seq = max(anchors, default=0)
     for seq in sorted(anchors):
         if len(anchors[seq]) > 1:
-            return _failure(
+            return VerifyResult(
                 VerifyCode.FORK,
                 seq,
                 "Two different checkpoints were signed for this entry",
                 last_seq,
             )
     if rewritten_seq is not None:
-        return _failure(
+        return VerifyResult(
             VerifyCode.REWRITE, rewritten_seq, "The chain does not match its anchor", last_seq
         )
     if last_anchor_seq > last_seq:
-        return _failure(
+        return VerifyResult(
             VerifyCode.CUT,
             last_seq + 1,
             f"An anchor shows that the log had at least {last_anchor_seq} entries",

@@ -145,8 +145,8 @@ class Engine:
         self._undecided: deque[tuple[Record, tuple[Change, ...]]] = deque()
         # The (sequence number, changes) of writes that are planned but not appended yet.
         self._planned: deque[tuple[int, tuple[Change, ...]]] = deque()
-        self._head_seq = 0  # The last record in the head view.
         self._decided = self._reader.applied()  # The last record that reads have seen.
+        self._head_seq = self._decided.seq  # The last record in the head view.
         self._tasks = halting("replication", node.on_fatal)
         self._snapshot_lock = asyncio.Lock()
         self._loop = asyncio.get_running_loop()
@@ -162,7 +162,6 @@ class Engine:
         self.writer = writer
         self.links = links
         self._safety_monitor = SafetyMonitor(self.state)
-        self._head_seq = self._decided.seq
         self._track_undecided(tuple(recovered))
         writer.start()
         if self.witness_link is not None:

@@ -10,6 +10,7 @@ import msgspec
 
 from secure_store.core.keyspace import plan
 from secure_store.core.replication.effects import Effects, PromotionResult
+from secure_store.vendor.nodekit.system.tasks import fail_pending, set_result_if_pending
 
 BARRIER_TIMEOUT_S = 1.5
 
@@ -126,13 +127,11 @@ class PendingRequests:
         if effects.unknown:
             self._fail_barriers(time.monotonic())
         for promotion in effects.promotions:
-            future = self._promotions.pop(promotion.request, None)
-            if future is not None and not future.done():
-                future.set_result(promotion)
+            if (future := self._promotions.pop(promotion.request, None)) is not None:
+                set_result_if_pending(future, promotion)
         for request in effects.shutdown_ready:
-            shutdown = self._shutdowns.pop(request, None)
-            if shutdown is not None and not shutdown.done():
-                shutdown.set_result(None)
+            if (shutdown := self._shutdowns.pop(request, None)) is not None:
+                set_result_if_pending(shutdown, None)
 
     def _fail(self, request: int, error: Exception) -> None:
         pending = self._writes.pop(request, None)
@@ -141,9 +140,8 @@ class PendingRequests:
 
     def abandon_writes(self, reason: str) -> None:
         """Fail all pending writes with an unknown outcome. They may still be decided later."""
-        for pending in self._writes.values():
-            if not pending.future.done():
-                pending.future.set_exception(plan.OutcomeUnknownError(reason))
+        futures = (pending.future for pending in self._writes.values())
+        fail_pending(futures, plan.OutcomeUnknownError(reason))
 
     def tick(self) -> None:
         """Time out responses that have waited too long for other writes."""

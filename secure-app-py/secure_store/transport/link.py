@@ -371,9 +371,9 @@ def resolve_peer_url(url: str, peer: str) -> str:
     connected, with the advertised port.
     """
     try:
-        advertised = parse_address(url.removeprefix("https://"))
+        advertised = parse_address(url)
         if peer.startswith("https://"):
-            observed = parse_address(peer.removeprefix("https://"))
+            observed = parse_address(peer)
         else:
             observed = Address(_unmap_ipv4(peer), advertised.port)
     except ValueError:

@@ -16,7 +16,7 @@ from secure_store.vendor.nodekit.http.errors import Headers
 
 def own_url(config: Config, tls: Tls) -> str:
     """Return this node's URL for clients. `--advertise_url` takes precedence."""
-    address = _parse(config.url)
+    address = parse_address(config.url)
     if address != config.addr or covers(tls.current.own_hosts, address.host):
         return config.url
     host = _choose_host(address, tls.current.own_hosts, tls.current.peer_hosts)
@@ -28,11 +28,11 @@ def own_url(config: Config, tls: Tls) -> str:
 def peer_url(known_url: str, config: Config, tls: Tls) -> str:
     """Return the peer's URL for clients. `known_url` is the URL at which this node reaches it."""
     try:
-        address = _parse(known_url)
+        address = parse_address(known_url)
     except ValueError:
         return known_url
     for url in (known_url, config.replica or config.primary):
-        if url is not None and covers(tls.current.peer_hosts, _parse(url).host):
+        if url is not None and covers(tls.current.peer_hosts, parse_address(url).host):
             return url
     host = _choose_host(address, tls.current.peer_hosts, tls.current.own_hosts)
     return f"https://{Address(host or address.host, address.port)}"
@@ -69,7 +69,3 @@ def _choose_host(address: Address, hosts: Sequence[str], other_hosts: Sequence[s
         if address.is_loopback if is_loopback else not ("*" in host or host in other_hosts):
             return host
     return None
-
-
-def _parse(url: str) -> Address:
-    return parse_address(url.removeprefix("https://"))

@@ -23,6 +23,7 @@ omits them. An allow rule matches only as written. A deny rule also matches if t
 match, so that a stray slash in the pattern or in the key cannot disable it.
 """
 
+import re
 from collections.abc import Iterable, Sequence
 from enum import Enum
 from functools import lru_cache
@@ -201,7 +202,7 @@ def is_allowed(rules: Sequence[Rule], verb: Verb, key: str) -> bool:
     return rule is not None and rule.effect is Effect.ALLOW
 
 
-class TrieNode:
+class TrieNode(msgspec.Struct, eq=False):
     """A node in the trie of a compiled policy.
 
     Attributes:
@@ -211,13 +212,10 @@ class TrieNode:
         exact: The decision for a key that ends at this node, if any.
     """
 
-    __slots__ = ("exact", "literal", "plus", "star")
-
-    def __init__(self) -> None:
-        self.literal: dict[str, TrieNode] = {}
-        self.plus: TrieNode | None = None
-        self.star: bool | None = None
-        self.exact: bool | None = None
+    literal: dict[str, TrieNode] = {}
+    plus: TrieNode | None = None
+    star: bool | None = None
+    exact: bool | None = None
 
 
 class CompiledRules:
@@ -359,9 +357,7 @@ def check_role_name(role: str) -> None:
     A name starts with a letter and has up to 64 characters from `a-z 0-9 . _ -`. Uppercase is
     excluded so that two roles cannot differ only in case.
     """
-    has_valid_start_and_length = 0 < len(role) <= MAX_ROLE_CHARACTERS and "a" <= role[0] <= "z"
-    has_valid_characters = all("a" <= c <= "z" or "0" <= c <= "9" or c in "._-" for c in role)
-    if not (has_valid_start_and_length and has_valid_characters):
+    if len(role) > MAX_ROLE_CHARACTERS or not re.fullmatch(r"[a-z][a-z0-9._-]*", role):
         raise PolicyError(
             f"role must be 1 to {MAX_ROLE_CHARACTERS} of a-z 0-9 . _ - and start with a letter"
         )

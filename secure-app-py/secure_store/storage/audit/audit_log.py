@@ -48,7 +48,7 @@ from secure_store.storage.audit.audit_worker import ChainEnd, FlushUrgency, Sink
 from secure_store.storage.keyring import Keyring
 from secure_store.vendor.nodekit.lifecycle.set_aside import set_aside
 from secure_store.vendor.nodekit.system.files import create_directory, write_durably
-from secure_store.vendor.nodekit.system.tasks import set_result_if_pending
+from secure_store.vendor.nodekit.system.tasks import fail_pending, set_result_if_pending
 
 log = logging.getLogger(__name__)
 
@@ -467,10 +467,9 @@ class AuditLog:
             self._failure = failure
             self._on_state(failure)
         for queue in (self._fsync_waiters, self._write_waiters):
-            while queue:
-                _, future = queue.popleft()
-                if not future.done():
-                    future.set_exception(AuditUnavailableError("no audit sink can be written"))
+            futures = (future for _, future in queue)
+            fail_pending(futures, AuditUnavailableError("no audit sink can be written"))
+            queue.clear()
 
     def _check_for_hang(self) -> None:
         """Fail the log if pending entries make no progress, so that requests do not hang."""
