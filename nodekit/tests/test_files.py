@@ -177,7 +177,7 @@ def test_remedy_names_a_file_system_that_ignores_modes(
 
 def test_file_lock_is_exclusive(tmp_path: Path) -> None:
     path = tmp_path / "lock"
-    with files.FileLock(path), path.open("ab") as second_handle:
+    with files.locking(path), path.open("ab") as second_handle:
         assert not files.try_lock(second_handle)
     with path.open("ab") as second_handle:
         assert files.try_lock(second_handle)

@@ -54,7 +54,7 @@ from secure_store.vendor.nodekit.formats.certificates import (
     expiry_warnings,
     read_validity,
 )
-from secure_store.vendor.nodekit.system.files import FileLock, is_private
+from secure_store.vendor.nodekit.system.files import is_private, locking
 from secure_store.vendor.nodekit.system.polling import next_poll_s
 
 log = logging.getLogger(__name__)
@@ -343,7 +343,7 @@ def ensure_certificate(config: Config | WitnessConfig) -> None:
         raise ConfigError(
             f"--cert/--key: {missing_path} does not exist (if neither does, {command} creates both)"
         )
-    with FileLock(config.cert.with_name(f".{config.cert.name}.lock")):
+    with locking(config.cert.with_name(f".{config.cert.name}.lock")):
         if config.cert.exists() and config.key.exists():
             return
         if config.cert.exists() or config.key.exists():
