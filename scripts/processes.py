@@ -33,7 +33,7 @@ def exclusive_lock(path: Path, waiting_message: str) -> Iterator[None]:
     with path.open("ab") as probe:
         if not files.try_lock(probe):
             sys.stderr.write(f"{waiting_message}\n")
-    with files.FileLock(path):
+    with files.locking(path):
         yield
 
 
