@@ -29,6 +29,7 @@ client is correct in `def` dependencies and streaming responses, with these limi
 """
 
 from collections.abc import Generator, Hashable
+from contextlib import suppress
 from types import TracebackType
 from typing import Self
 
@@ -172,18 +173,24 @@ class LockClient(BaseClient[Lock], Blocking[client.LockClient]):
     ) -> None:
         """Release what this caller has acquired without a `with` block. Other holds continue."""
         forking.check()
-        caller, entries = Caller(None), list(self._open_blocks)
-        own_entries = [entry for entry in entries if entry.worker is caller.worker]
-        # A forked child also exits the blocks that its parent entered.
-        if entries:
-            self._open_blocks.remove(entry := (own_entries or entries)[-1])
+        caller = Caller(None)
+        start = self._end_block(caller)
         if not self._open_blocks:
-            start = entry.number if entries else -1
             for session in list(self._sessions.values()):
                 holds = session.holds.owned_by(caller)
                 claims = {hold.claim for hold in holds if hold.owner.number > start}
                 claims -= {hold.claim for hold in holds if hold.is_block or hold.claim.is_block}
                 session.close(RELEASE_TIMEOUT_S, claims.__contains__)
+
+    def _end_block(self, caller: Caller) -> int:
+        """Remove the caller's latest block, or else any latest one. Return its `Caller.number`."""
+        while entries := list(self._open_blocks):
+            own_entries = [entry for entry in entries if entry.worker is caller.worker]
+            entry = (own_entries or entries)[-1]
+            with suppress(ValueError):  # Another thread has just removed that block.
+                self._open_blocks.remove(entry)
+                return entry.number
+        return -1  # A forked child also exits the blocks that its parent entered.
 
     def _create_lock(self, source: SpecSource, owner: Hashable) -> Lock:
         return Lock(self._get_session, self._create_async_lock, source, owner)

@@ -4,6 +4,7 @@ import asyncio
 import contextlib
 import contextvars
 import queue
+import sys
 import threading
 from concurrent.futures import ThreadPoolExecutor
 from functools import partial
@@ -278,6 +279,23 @@ def test_leaving_the_client_keeps_the_lock_of_an_earlier_job(client, name):
         client.lock(f"{name}:inside").acquire()
     assert not client.holders(f"{name}:inside")
     assert client.holders(name)
+
+
+def test_other_threads_leave_the_clients_blocks_concurrently(client, name):
+    """FastAPI ends a `def` dependency on any thread of its pool."""
+    stacks = [contextlib.ExitStack() for _ in range(2000)]
+    for stack in stacks:
+        stack.enter_context(client)
+    interval_s = sys.getswitchinterval()
+    sys.setswitchinterval(1e-6)
+    try:
+        with ThreadPoolExecutor(4) as pool:
+            list(pool.map(contextlib.ExitStack.close, stacks))
+    finally:
+        sys.setswitchinterval(interval_s)
+    with client:  # A block that was left open would keep this one from releasing the lock.
+        client.lock(name).acquire()
+    assert not client.holders(name)
 
 
 async def request(app, path):
