@@ -10,14 +10,14 @@ from typing import Any, Never, cast
 
 from lock_manager.client import handles, locks
 from lock_manager.client.base import SpecSource, check_decorated, require_spec, spec_for_call
+from lock_manager.client.base_lock import BaseLock
 from lock_manager.client.blocking_session import BlockingSession, ThreadClaim
-from lock_manager.client.errors import LockError, is_busy, lease_lost, not_held
+from lock_manager.client.errors import LockHeld, LockTimeout, NestedLock, lease_lost
 from lock_manager.client.leases import lease_time
 from lock_manager.client.ownership import (
     Attempt,
     Caller,
     Hold,
-    LockHolds,
     PairedEnter,
     PairedExit,
     Statement,
@@ -157,7 +157,7 @@ class _GeneratorSteps(Generator[Any, Any, Any]):
             return self._generator.throw(*error)
 
 
-class Lock:
+class Lock(BaseLock[BlockingSession, _ThreadHold]):
     """A distributed lock with the interface of `threading.Lock`. `LockClient.lock` creates it.
 
     Use it in a `with` statement, as a decorator, or through `acquire` and `release`. It may be used
@@ -178,11 +178,8 @@ class Lock:
         source: SpecSource,
         owner: Hashable = None,
     ) -> None:
-        self._get_session = get_session
+        super().__init__(get_session, source, owner)
         self._create_async_lock = create_async_lock
-        self._source = source
-        self._owner = owner
-        self._holds: LockHolds[_ThreadHold] = LockHolds()
         self._async_lock: locks.Lock | None = None
 
     @property
@@ -270,11 +267,7 @@ class Lock:
             AmbiguousHold: The caller has no hold, and an exclusive lock has a lost and a newer one.
             RuntimeError: The lock is not held.
         """
-        while (hold := self._select(is_reading=False)) is not None:
-            if hold.lock_holds.discard(hold):
-                hold.release(report_failure=True)
-                return
-        raise not_held()
+        self._take_hold().release(report_failure=True)
 
     def _enter(self) -> LockHandle:
         spec = require_spec(self._source)
@@ -374,23 +367,15 @@ class Lock:
         wrapper = guarded_generator if inspect.isgeneratorfunction(function) else guarded
         return cast("F", functools.wraps(function)(wrapper))
 
-    def _select(self, *, is_reading: bool) -> _ThreadHold | None:
-        caller = Caller(self._owner)
-        hold = self._holds.select(caller, is_reading=is_reading)
-        if hold is None and self._owner is not None and isinstance(self._source, LockSpec):
-            holds = self._get_session().holds
-            hold = holds.select_named(caller, self._source, is_reading=is_reading)
-        return hold
-
     def _try_acquire(self, blocking: bool, timeout: Duration | None) -> _ThreadHold | None:
         spec = require_spec(self._source)
+        wait_ms = acquire_wait_ms(spec, blocking, timeout)
         try:
-            wait_ms = acquire_wait_ms(spec, blocking, timeout)
             return self._acquire(spec, wait_ms, is_block=False)
-        except LockError as error:
-            if is_busy(error):
-                return None
+        except NestedLock:  # It is also a `LockTimeout`.
             raise
+        except LockHeld, LockTimeout:
+            return None
 
     def _acquire(
         self,

@@ -3,20 +3,20 @@
 import asyncio
 import functools
 import inspect
-from collections.abc import AsyncGenerator, Callable, Coroutine, Generator, Hashable
+from collections.abc import AsyncGenerator, Callable, Coroutine, Generator
 from types import TracebackType
 from typing import Any, Never, cast
 
-from lock_manager.client.base import SpecSource, check_decorated, require_spec, spec_for_call
+from lock_manager.client.base import check_decorated, require_spec, spec_for_call
+from lock_manager.client.base_lock import BaseLock
 from lock_manager.client.cancellation import BlockCanceler
-from lock_manager.client.errors import LockError, is_busy, lease_lost, not_held
+from lock_manager.client.errors import LockHeld, LockTimeout, NestedLock, lease_lost
 from lock_manager.client.handles import LockHandle, create_handle
 from lock_manager.client.leases import Lease
 from lock_manager.client.ownership import (
     Attempt,
     Caller,
     Hold,
-    LockHolds,
     PairedExit,
     Statement,
     find_call,
@@ -98,7 +98,7 @@ class _Release(Coroutine[Any, Any, None]):
             self._claim.session.abandon(self._claim)
 
 
-class Lock(AsyncOnly):
+class Lock(BaseLock[Session, _TaskHold], AsyncOnly):
     """A distributed lock with the interface of `asyncio.Lock`. `LockClient.lock` creates it.
 
     Use it in an `async with` statement, as a decorator, or through `acquire` and `release`. It may
@@ -125,14 +125,6 @@ class Lock(AsyncOnly):
     * The lock decorates a generator, including one under `asynccontextmanager`. The generator's
       next step raises `LeaseLost`.
     """
-
-    def __init__(
-        self, get_session: Callable[[], Session], source: SpecSource, owner: Hashable = None
-    ) -> None:
-        self._get_session = get_session
-        self._source = source
-        self._owner = owner
-        self._holds: LockHolds[_TaskHold] = LockHolds()
 
     @property
     def held(self) -> LockHandle | None:
@@ -230,10 +222,7 @@ class Lock(AsyncOnly):
             AmbiguousHold: The caller has no hold, and an exclusive lock has a lost and a newer one.
             RuntimeError: The lock is not held.
         """
-        while (hold := self._select(is_reading=False)) is not None:
-            if hold.lock_holds.discard(hold):
-                return hold.release()
-        raise not_held()
+        return self._take_hold().release()
 
     async def __aenter__(self) -> LockHandle:
         spec = require_spec(self._source)
@@ -251,16 +240,14 @@ class Lock(AsyncOnly):
         if hold.is_active:
             hold.handle._mark_if_interrupted(error)
         await hold.release().wait()
-        was_canceled_by_loss = hold.was_canceled_by_loss
         # If the body of a loop was canceled, `aclosing` closes the generator in the same task.
         is_closed_by_loop = (
             isinstance(error, GeneratorExit)
             and hold.canceler is not None
-            and was_canceled_by_loss
             and hold.canceler.task is asyncio.current_task()
         )
-        is_own_cancellation = was_canceled_by_loss and isinstance(error, asyncio.CancelledError)
-        if is_own_cancellation or is_closed_by_loop:
+        is_canceled = is_closed_by_loop or isinstance(error, asyncio.CancelledError)
+        if is_canceled and hold.was_canceled_by_loss:
             raise lease_lost(hold.handle.names) from None
         if error is None:
             hold.handle._check_released()
@@ -328,26 +315,15 @@ class Lock(AsyncOnly):
         wrapper = guarded_generator if inspect.isasyncgenfunction(function) else guarded
         return cast("F", functools.wraps(function)(wrapper))
 
-    def _select(self, *, is_reading: bool) -> _TaskHold | None:
-        caller = Caller(self._owner)
-        hold = self._holds.select(caller, is_reading=is_reading)
-        if hold is None and self._owner is not None and isinstance(self._source, LockSpec):
-            try:
-                session = self._get_session()
-            except RuntimeError:  # A closed client holds nothing.
-                return None
-            hold = session.holds.select_named(caller, self._source, is_reading=is_reading)
-        return hold
-
     async def _try_acquire(self, blocking: bool, timeout: Duration | None) -> _TaskHold | None:
         spec = require_spec(self._source)
+        wait_ms = acquire_wait_ms(spec, blocking, timeout)
         try:
-            wait_ms = acquire_wait_ms(spec, blocking, timeout)
             return await self._acquire(spec, wait_ms, is_block=False)
-        except LockError as error:
-            if is_busy(error):
-                return None
+        except NestedLock:  # It is also a `LockTimeout`.
             raise
+        except LockHeld, LockTimeout:
+            return None
 
     async def _acquire(
         self,
