@@ -1,7 +1,4 @@
-"""The subcommand that inspects, prepares and salvages a data directory.
-
-Each function imports the storage modules itself, so that the other subcommands do not load them.
-"""
+"""The subcommand that inspects, prepares and salvages a data directory."""
 
 import sys
 from pathlib import Path
