@@ -140,7 +140,7 @@ class WebCache:
         """Return the value of `key`, or `default` if it is absent or cannot be decoded."""
         cache_key = self._to_cache_key(key)
         if self._ignores_all:
-            return self._ignore_outage(cache_key, lambda: self._get(cache_key, default), default)
+            return self._attempt(cache_key, lambda: self._get(cache_key, default), default)
         return self._get(cache_key, default)
 
     def _get(self, cache_key: str, default: Any) -> Any:
@@ -402,7 +402,16 @@ class WebCache:
         """Make a call. `is_write` marks those that `ignore_write_errors` covers."""
         if not (self._ignores_writes if is_write else self._ignores_all):
             return call()
-        return self._ignore_outage(cache_key, call, on_outage, is_delete=is_delete)
+        if self._guard.is_down(cache_key, is_delete=is_delete):
+            if not self._ignores_all:  # `ignore_write_errors` promises a warning for each write.
+                log.warning("not writing %s: the cache is unavailable", label_key(cache_key or ""))
+            return on_outage
+        try:
+            return call()
+        except CacheUnavailable as error:
+            log.warning("continuing without the cache: %s", _describe_without_key(error))
+            self._guard.record_failure(error)
+            return on_outage
 
     def _attempt_many[T](
         self,
@@ -419,22 +428,10 @@ class WebCache:
         if not cache_keys:
             return on_outage
         keys = [key for key in cache_keys if not self._guard.is_down(key, is_delete=is_delete)]
-        keys = keys or list(cache_keys)  # `_ignore_outage` then skips the whole call.
-        return self._ignore_outage(keys[0], lambda: call(keys), on_outage, is_delete=is_delete)
-
-    def _ignore_outage[T](
-        self, cache_key: str | None, call: Callable[[], T], on_outage: T, *, is_delete: bool = False
-    ) -> T:
-        if self._guard.is_down(cache_key, is_delete=is_delete):
-            if not self._ignores_all:  # `ignore_write_errors` promises a warning for each write.
-                log.warning("not writing %s: the cache is unavailable", label_key(cache_key or ""))
-            return on_outage
-        try:
-            return call()
-        except CacheUnavailable as error:
-            log.warning("continuing without the cache: %s", _describe_without_key(error))
-            self._guard.record_failure(error)
-            return on_outage
+        keys = keys or list(cache_keys)  # `_attempt` then skips the whole call.
+        return self._attempt(
+            keys[0], lambda: call(keys), on_outage, is_write=is_write, is_delete=is_delete
+        )
 
 
 def _create_serializer(

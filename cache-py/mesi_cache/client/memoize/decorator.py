@@ -198,21 +198,16 @@ class Memoizer(CacheOperations):
         """
         ttl_to_ms(ttl)  # Reject an invalid value before any function is decorated.
         ttl_to_ms(rerun_after, "rerun_after")
-        options = {
-            "ttl": ttl,
-            "prefix": prefix,
-            "key": key,
-            "type": type,
-            "rerun_after": rerun_after,
-        }
-        decorate = functools.partial(self._decorate, options=options)
+        decorate = functools.partial(
+            self._decorate, ttl=ttl, prefix=prefix, key=key, type=type, rerun_after=rerun_after
+        )
         return decorate if function is None else decorate(function)
 
-    def _decorate(self, function: Any, options: dict[str, Any]) -> Any:
+    def _decorate(self, function: Any, /, **options: Any) -> Any:
         if isinstance(function, staticmethod):
-            return staticmethod(self._decorate(function.__func__, options))
+            return staticmethod(self._decorate(function.__func__, **options))
         if isinstance(function, classmethod):
-            method = self._decorate(function.__func__, options)
+            method = self._decorate(function.__func__, **options)
             return MemoizedMethod(method.__wrapped__, is_classmethod=True)
         if not inspect.iscoroutinefunction(function):
             raise TypeError(f"memoize: {function!r} is not a coroutine function")

@@ -84,16 +84,14 @@ class ResultCodec:
         self._name = getattr(function, "__qualname__", repr(function))
         self._has_explicit_type = result_type is not Any
         self._serializer = None if self._has_explicit_type else serializer
-        self._explicit_type = result_type
-        if self._has_explicit_type:  # Reject a type that msgspec does not support.
-            self._decoder = _create_decoder(result_type)
+        if self._has_explicit_type:  # These take the place of the cached properties.
+            self._declared_type = result_type
+            self._decoder = _create_decoder(result_type)  # It rejects an unsupported type.
 
     # The return annotation is resolved at the first call, because it may refer to names that are
     # defined later.
     @cached_property
     def _declared_type(self) -> Any:
-        if self._has_explicit_type:
-            return self._explicit_type
         return resolve_annotations(inspect.unwrap(self._function)).get("return", Any)
 
     @cached_property
@@ -186,11 +184,8 @@ class ResultCodec:
             return
         yield StoredResult(value=result)
         yield StoredResult(annotated=result, unset_fields=list_unset_fields(result))
-        try:
-            tagged = add_tags(result)
-        except TypeError:
-            return
-        yield StoredResult(tagged=tagged)
+        with suppress(TypeError):  # The result contains a type that has no tag.
+            yield StoredResult(tagged=add_tags(result))
 
 
 def _create_decoder(result_type: Any) -> msgspec.json.Decoder[StoredResult[Any]]:
