@@ -5,8 +5,11 @@ These formats have their reader here:
     Written by    Format                                      Reader
     0.1.0         No `members.json`                           `recover_member_names`
     0.1.0         An epoch that counts the starts             `convert_epoch`
-    Up to 0.3.0   A database without checksums                `add_checksums`
     0.4.0         `started.json` with a relative path         `require_default_database`
+
+`database/migrations.py` converts these formats when the database is opened:
+
+    Up to 0.3.0   A database without checksums                `add_checksums`
     Up to 0.8.0   Values in a table without row IDs           `convert_value_table`
 
 For the others, the reader is one branch of the code for the current format:
@@ -28,29 +31,11 @@ A field that a later release has added to a stored struct has a default. `tests/
 lists the formats and their fixtures.
 """
 
-import logging
-import sqlite3
 from collections.abc import Callable, Iterable
 from pathlib import Path
 
 from mesi_cache.config import ConfigError
-from mesi_cache.storage.database import free_space
-from mesi_cache.storage.database.database_check import schema_checksum
-from mesi_cache.storage.database.row_checksums import TABLES
-from mesi_cache.storage.database.sqlite_schema import SCHEMA
 from mesi_cache.vendor.nodekit.config.errors import DirectoryError
-
-log = logging.getLogger(__name__)
-
-# The old table keeps the indexes and the trigger, so `SCHEMA` creates those only after the DROP.
-_COPY_VALUE_TABLE = f"""
-BEGIN IMMEDIATE;
-ALTER TABLE main_memory RENAME TO old_main_memory;
-{SCHEMA}
-INSERT INTO main_memory SELECT * FROM old_main_memory;
-DROP TABLE old_main_memory;
-{SCHEMA}
-"""  # noqa: S608 - constants
 
 
 def recover_member_names(
@@ -79,52 +64,6 @@ def convert_epoch(stored: int) -> int:
     bits. It is scaled, so that new sequence numbers are above the old ones.
     """
     return (stored + 1) << 11 if stored < 1 << 24 else stored
-
-
-def add_checksums(connection: sqlite3.Connection) -> None:
-    """Compute the checksums of all existing rows."""
-    for table in TABLES.values():
-        connection.execute(
-            f"INSERT INTO {table.checksums} "  # noqa: S608 - constants
-            f"SELECT t.{table.key}, {table.checksum_of('t')} FROM {table.name} t"
-        )
-
-
-def convert_value_table(
-    connection: sqlite3.Connection, path: Path, space: free_space.DiskSpace
-) -> None:
-    """Copy the values from a table WITHOUT ROWID to an ordinary one, in one transaction.
-
-    All queries work on both forms, also those of release 0.8.0. If the disk lacks the space or the
-    file is locked, the node therefore keeps the old table until a later start. The rows and their
-    checksums do not change, so a conversion cannot hide damage. Later checkpoints return the old
-    table's pages to the file system.
-
-    Call this before the connection has temporary triggers, which would be dropped with the table.
-    """
-    query = "SELECT 1 FROM sqlite_master WHERE name = 'main_memory' AND sql GLOB '*WITHOUT ROWID'"
-    if not connection.execute(query).fetchall():
-        return
-    # The copy is no larger than all tables together. It must fit into the WAL and into the file.
-    copy_bytes = space.used_bytes + free_space.MIN_FREE_BYTES
-    if copy_bytes <= space.transaction_bytes:
-        log.info("converting %s (%d MiB) to a faster format", path, space.used_bytes >> 20)
-        with free_space.if_possible(), connection:
-            connection.executescript(_COPY_VALUE_TABLE)
-            checksum = schema_checksum(connection)
-            connection.execute("UPDATE about SET value = ? WHERE name = 'schema'", (checksum,))
-            connection.execute(
-                f"REPLACE INTO about_checksums SELECT name, {TABLES['about'].checksum_of('t')} "  # noqa: S608 - constants
-                "FROM about t WHERE name = 'schema'"
-            )
-        free_space.empty_wal(connection)
-    if connection.execute(query).fetchall():
-        log.warning(
-            "%s keeps its old format, in which large values slow down all keys: to convert it, "
-            "restart the node with %d MiB of free disk space while no other program uses the file",
-            path,
-            (2 * copy_bytes >> 20) + 2,
-        )
 
 
 def require_default_database(default: Path, recorded: Path) -> None:

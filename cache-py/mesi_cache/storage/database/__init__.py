@@ -11,4 +11,5 @@ Read the modules in this order:
     database_check.py  Verifies the file at a start.
     intact_rows.py     Reads what is left of a damaged file.
     free_space.py      Measures and reclaims disk space.
+    migrations.py      Converts the databases of earlier releases.
 """

@@ -24,9 +24,8 @@ import msgspec
 from mesi_cache.config import ConfigError
 from mesi_cache.core.directory.idempotency import IdempotencyRow
 from mesi_cache.core.records import Outcome, Record
-from mesi_cache.storage import legacy
 from mesi_cache.storage.damage import DamageError, LostFileError
-from mesi_cache.storage.database import free_space, row_checksums
+from mesi_cache.storage.database import free_space, migrations, row_checksums
 from mesi_cache.storage.database import sqlite_schema as sql
 from mesi_cache.storage.database.current_rows import TOTAL_NAME, CurrentRows, verify_total
 from mesi_cache.storage.database.database_check import (
@@ -140,7 +139,7 @@ class SqliteFile:
                 self._create_or_migrate()
             metadata = dict(self._writer.execute("SELECT name, value FROM about"))
             if metadata["owner"] == owner:  # Another member's file is rejected below.
-                legacy.convert_value_table(self._writer, path, self.measure_space(path.parent))
+                migrations.convert_value_table(self._writer, path, self.measure_space(path.parent))
             row_checksums.maintain_checksums(self._writer)
             self.rows = CurrentRows(self._writer)
             self._load_state(metadata)
@@ -193,7 +192,7 @@ class SqliteFile:
         writer.executemany("INSERT OR IGNORE INTO about VALUES (?, ?)", metadata.items())
         row_checksums.create_tables(writer)
         writer.execute("INSERT INTO about VALUES ('schema', ?)", (schema_checksum(writer),))
-        legacy.add_checksums(writer)
+        migrations.add_checksums(writer)
         writer.execute("COMMIT")
 
     def replace[T](self, exchange: Callable[[], T]) -> T:

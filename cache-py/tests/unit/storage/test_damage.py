@@ -9,9 +9,8 @@ import pytest
 
 from mesi_cache.config import ConfigError
 from mesi_cache.core.records import Record
-from mesi_cache.storage import legacy
 from mesi_cache.storage.damage import DamageError, describe_damage
-from mesi_cache.storage.database import database_check, row_checksums
+from mesi_cache.storage.database import database_check, migrations, row_checksums
 from mesi_cache.storage.database.sqlite_file import SqliteFile
 from mesi_cache.storage.directory.epoch_file import EpochRecord
 from mesi_cache.storage.directory.mirrored_file import MirroredFile
@@ -135,7 +134,7 @@ def test_interrupted_migration_is_repeated(database: Path, monkeypatch: pytest.M
         raise sqlite3.OperationalError("interrupted")
 
     with monkeypatch.context() as patch:
-        patch.setattr(legacy, "add_checksums", fail)
+        patch.setattr(migrations, "add_checksums", fail)
         with pytest.raises(ConfigError):
             SqliteFile(database, "me", "sqlite")
     with closing(SqliteFile(database, "me", "sqlite")) as file:

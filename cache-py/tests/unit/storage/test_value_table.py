@@ -12,9 +12,8 @@ from unittest import mock
 import pytest
 
 from mesi_cache.core.records import Record
-from mesi_cache.storage import legacy
 from mesi_cache.storage.damage import DamageError
-from mesi_cache.storage.database import database_check, row_checksums, sqlite_schema
+from mesi_cache.storage.database import database_check, migrations, row_checksums, sqlite_schema
 from mesi_cache.storage.database.free_space import DiskSpace
 from mesi_cache.storage.database.sqlite_file import SqliteFile
 from mesi_cache.storage.store import SaveBatch
@@ -43,7 +42,7 @@ def old_database(tmp_path: Path) -> Path:
     )
     with (
         mock.patch.object(sqlite_schema, "SCHEMA", old_schema),
-        mock.patch.object(legacy, "convert_value_table"),
+        mock.patch.object(migrations, "convert_value_table"),
         closing(SqliteFile(path, "me", "sqlite")) as file,
     ):
         save(file, RECORDS)
@@ -124,7 +123,7 @@ def test_failed_conversion_changes_nothing(old_database: Path, obstacle: str) ->
             connection.execute(f"PRAGMA max_page_count={old_database.stat().st_size // 2700}")
         else:
             other.execute("BEGIN IMMEDIATE")
-        legacy.convert_value_table(connection, old_database, DiskSpace(1 << 30, 0, 0))
+        migrations.convert_value_table(connection, old_database, DiskSpace(1 << 30, 0, 0))
         assert not connection.in_transaction
     assert not is_converted(old_database)
     check_contents(old_database)
