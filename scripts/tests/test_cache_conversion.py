@@ -54,7 +54,8 @@ class Node:
     def patched_main_file(self, statement: str) -> Path:
         """Return a main.py for the current code that runs `statement` first."""
         main_file, launcher = main_file_of("cache"), self.cluster.root / "patched.py"
-        patch = f"import os, signal\nfrom mesi_cache.storage import legacy\n{statement}"
+        imports = "import os, signal\nfrom mesi_cache.storage.database import migrations"
+        patch = f"{imports}\n{statement}"
         program = LAUNCHER_TEMPLATE.format(
             directory=str(main_file.parent), patch=patch, main_file=str(main_file)
         )
@@ -88,7 +89,7 @@ async def node_with_old_data(root: Path, data_dir: Path) -> AsyncIterator[Node]:
 async def test_kill_during_the_conversion_loses_nothing(tmp_path: Path, is_committed: bool) -> None:
     async with node_with_old_data(tmp_path, tmp_path / "data") as node:
         function = "free_space.empty_wal" if is_committed else "schema_checksum"
-        install(node.cluster, node.patched_main_file(f"legacy.{function} = {KILL}"))
+        install(node.cluster, node.patched_main_file(f"migrations.{function} = {KILL}"))
         node.cluster.start(0)
         assert await node.cluster.nodes[0].wait() == -signal.SIGKILL
         assert (node.data_dir / "memory.db-wal").stat().st_size > 1 << 20
@@ -120,7 +121,7 @@ async def test_full_disk_postpones_the_conversion(
             file.truncate(filler.stat().st_size - (4 << 20))
         if fills_during_copy:  # The measurement before the copy reports enough space.
             main_file = node.patched_main_file(
-                "legacy.free_space.DiskSpace.transaction_bytes = 1 << 40"
+                "migrations.free_space.DiskSpace.transaction_bytes = 1 << 40"
             )
         await node.serve(main_file, {"key0": "short of space"})
         output = node.cluster.nodes[0].log.read_text("utf-8")
