@@ -59,7 +59,7 @@ NODE_COMMANDS = dict.fromkeys(PACKAGES, ("dev", "doctor", "init", "serve", "toke
 WEB_BACKENDS = {"blocking.web_cache": "mesi_cache", "django": "django", "flask": "flask_caching"}
 
 needs_lazy_imports = pytest.mark.skipif(
-    not hasattr(sys, "lazy_modules"), reason="the copy for Wine's Python has no lazy imports"
+    not hasattr(sys, "lazy_modules"), reason="this Python has no lazy imports"
 )
 
 

@@ -58,6 +58,7 @@ def test_signal_during_imports_exits_cleanly(
     assert (process.returncode, stderr) == (0, b"")
 
 
+@pytest.mark.skipif(not hasattr(sys, "lazy_modules"), reason="this Python has no lazy imports")
 @pytest.mark.parametrize(("directory", "package_name", "module"), ENTRY_POINTS)
 def test_missing_dependency_is_reported_with_the_install_command(
     directory: str, package_name: str, module: str

@@ -38,13 +38,18 @@ class Connection:
             heartbeat_s=60,
             subprotocol=SUBPROTOCOL,
         )
-        self.response = self.transport.output.take_bytes()
+        self.response = self._take_output()
         self.client = Protocol(Side.CLIENT)
+
+    def _take_output(self):
+        output = bytes(self.transport.output)
+        self.transport.output.clear()
+        return output
 
     def exchange(self, data: bytes) -> list[Frame]:
         """Pass bytes to the server, and return the frames that it has written."""
         self.server.data_received(data)
-        self.client.receive_data(self.transport.output.take_bytes())
+        self.client.receive_data(self._take_output())
         return self.client.events_received()
 
 

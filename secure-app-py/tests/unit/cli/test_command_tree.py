@@ -177,6 +177,7 @@ def test_completion_reaches_admin_commands(
 
 
 @pytest.mark.cluster
+@pytest.mark.skipif(not hasattr(sys, "lazy_modules"), reason="this Python has no lazy imports")
 def test_help_imports_no_admin_command() -> None:
     code = (
         "import sys; from secure_store.cli.main import main; "

@@ -2,6 +2,7 @@
 
 import errno
 import os
+import re
 from pathlib import Path
 
 import pytest
@@ -50,7 +51,8 @@ def test_usage_error_names_the_flag_of_a_missing_file(command, monkeypatch, tmp_
     monkeypatch.setattr(process, "program", "secure-store")
     result = CliRunner().invoke(main, [*command.split(), str(tmp_path / "tokn")], env=VARIABLES)
     assert result.exit_code == 2
-    assert f"{command.split()[-1]}: No such file" in result.output
+    reasons = "No such file|The system cannot find the file|File not found"  # The last is Wine's.
+    assert re.search(f"{command.split()[-1]}: ({reasons})", result.output)
 
 
 def test_usage_error_states_why_a_file_is_inaccessible(monkeypatch, tmp_path):
