@@ -1,4 +1,4 @@
-"""The choices, limits and defaults that the client's arguments share with the commands' options."""
+"""Defaults, limits and choices that both the client and the commands use."""
 
 from typing import Final, Literal
 

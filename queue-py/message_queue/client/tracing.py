@@ -9,7 +9,7 @@ the package first, and costs such an application one dictionary lookup per call.
 
 import sys
 from collections.abc import Callable, Mapping
-from functools import partial
+from functools import cache, partial
 from typing import Any
 
 _API_MODULE = "opentelemetry.trace"
@@ -19,14 +19,29 @@ type Detach = Callable[[], None]
 """A function that restores the previous context. Call it in the same task or thread."""
 
 
+class _OpenTelemetry:
+    """The parts of the optional package that this module uses."""
+
+    def __init__(self) -> None:
+        from opentelemetry import context, trace
+        from opentelemetry.trace.propagation import tracecontext
+
+        self.attach = context.attach
+        self.detach = context.detach
+        self.current_context = context.get_current
+        self.current_span = trace.get_current_span
+        self.propagator = tracecontext.TraceContextTextMapPropagator()
+
+
+_load_api = cache(_OpenTelemetry)
+
+
 def inject(headers: object) -> object:
     """Return `headers` with the current trace context, unless they have their own."""
     if _API_MODULE not in sys.modules:
         return headers
-    from opentelemetry.trace.propagation.tracecontext import TraceContextTextMapPropagator
-
     trace_headers: dict[str, str] = {}
-    TraceContextTextMapPropagator().inject(trace_headers)
+    _load_api().propagator.inject(trace_headers)
     if not trace_headers:
         return headers
     if headers is None:
@@ -39,11 +54,7 @@ def inject(headers: object) -> object:
 
 def current_span() -> object:
     """Return the current span, or None if the application does not use OpenTelemetry."""
-    if _API_MODULE not in sys.modules:
-        return None
-    from opentelemetry.trace import get_current_span
-
-    return get_current_span()
+    return _load_api().current_span() if _API_MODULE in sys.modules else None
 
 
 def attach(headers: Mapping[str, Any], loop_span: object) -> Detach | None:
@@ -55,22 +66,20 @@ def attach(headers: Mapping[str, Any], loop_span: object) -> Detach | None:
     """
     if not headers or _API_MODULE not in sys.modules:
         return None
-    from opentelemetry import context, trace
-    from opentelemetry.trace.propagation.tracecontext import TraceContextTextMapPropagator
-
     trace_headers = {
         name.lower(): value
         for name, value in headers.items()
         if name.lower() in _TRACE_HEADERS and isinstance(value, str)
     }
-    extracted = TraceContextTextMapPropagator().extract(trace_headers, context.get_current())
+    api = _load_api()
+    context = api.propagator.extract(trace_headers, api.current_context())
     # The IDs are equal if the headers have no valid context, or if the application has already
     # continued the trace with a span of its own, which must remain the parent.
-    producer, span = trace.get_current_span(extracted).get_span_context(), trace.get_current_span()
+    producer, span = api.current_span(context).get_span_context(), api.current_span()
     if producer.trace_id == span.get_span_context().trace_id:
         return None
     if span is not loop_span and span.get_span_context().is_valid:
         if span.is_recording() and hasattr(span, "add_link"):  # OpenTelemetry 1.23 added it.
             span.add_link(producer)
         return None
-    return partial(context.detach, context.attach(extracted))
+    return partial(api.detach, api.attach(context))

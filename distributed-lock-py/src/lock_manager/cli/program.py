@@ -40,6 +40,7 @@ token_commands.add_to(main)
 class Connection:
     """The nodes that a subcommand contacts, and the token that it sends."""
 
+    # A named tuple would evaluate `Token`, and `--help` would then load the client.
     def __init__(self, urls: tuple[str, ...], token: Token | None) -> None:
         self.urls = urls
         self.token = token

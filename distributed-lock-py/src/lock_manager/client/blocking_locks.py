@@ -12,7 +12,11 @@ from lock_manager.client import handles, locks
 from lock_manager.client.base import SpecSource, check_decorated, require_spec, spec_for_call
 from lock_manager.client.base_lock import BaseLock
 from lock_manager.client.blocking_session import BlockingSession, ThreadClaim
-from lock_manager.client.errors import LockHeld, LockTimeout, NestedLock, lease_lost
+from lock_manager.client.errors import (
+    LockError,
+    is_busy,
+    lease_lost,
+)
 from lock_manager.client.leases import lease_time
 from lock_manager.client.ownership import (
     Attempt,
@@ -372,10 +376,10 @@ class Lock(BaseLock[BlockingSession, _ThreadHold]):
         wait_ms = acquire_wait_ms(spec, blocking, timeout)
         try:
             return self._acquire(spec, wait_ms, is_block=False)
-        except NestedLock:  # It is also a `LockTimeout`.
+        except LockError as error:
+            if is_busy(error):
+                return None
             raise
-        except LockHeld, LockTimeout:
-            return None
 
     def _acquire(
         self,

@@ -137,6 +137,11 @@ def not_held() -> RuntimeError:
     )
 
 
+def is_busy(error: LockError) -> bool:
+    """Return whether `acquire` reports this error by returning false instead of raising it."""
+    return isinstance(error, LockHeld | LockTimeout) and not isinstance(error, NestedLock)
+
+
 def raise_for_response(status: int, body: dict[str, Any], *, definite: bool = True) -> Never:
     """Raise the exception that corresponds to an error response."""
     name = body.get("lock_name") or "the lock"

@@ -10,7 +10,11 @@ from typing import Any, Never, cast
 from lock_manager.client.base import check_decorated, require_spec, spec_for_call
 from lock_manager.client.base_lock import BaseLock
 from lock_manager.client.cancellation import BlockCanceler
-from lock_manager.client.errors import LockHeld, LockTimeout, NestedLock, lease_lost
+from lock_manager.client.errors import (
+    LockError,
+    is_busy,
+    lease_lost,
+)
 from lock_manager.client.handles import LockHandle, create_handle
 from lock_manager.client.leases import Lease
 from lock_manager.client.ownership import (
@@ -320,10 +324,10 @@ class Lock(BaseLock[Session, _TaskHold], AsyncOnly):
         wait_ms = acquire_wait_ms(spec, blocking, timeout)
         try:
             return await self._acquire(spec, wait_ms, is_block=False)
-        except NestedLock:  # It is also a `LockTimeout`.
+        except LockError as error:
+            if is_busy(error):
+                return None
             raise
-        except LockHeld, LockTimeout:
-            return None
 
     async def _acquire(
         self,
