@@ -12,11 +12,7 @@ from lock_manager.client import handles, locks
 from lock_manager.client.base import SpecSource, check_decorated, require_spec, spec_for_call
 from lock_manager.client.base_lock import BaseLock
 from lock_manager.client.blocking_session import BlockingSession, ThreadClaim
-from lock_manager.client.errors import (
-    LockError,
-    is_busy,
-    lease_lost,
-)
+from lock_manager.client.errors import LockError, is_busy, lease_lost
 from lock_manager.client.leases import lease_time
 from lock_manager.client.ownership import (
     Attempt,

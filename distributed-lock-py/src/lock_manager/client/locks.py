@@ -10,11 +10,7 @@ from typing import Any, Never, cast
 from lock_manager.client.base import check_decorated, require_spec, spec_for_call
 from lock_manager.client.base_lock import BaseLock
 from lock_manager.client.cancellation import BlockCanceler
-from lock_manager.client.errors import (
-    LockError,
-    is_busy,
-    lease_lost,
-)
+from lock_manager.client.errors import LockError, is_busy, lease_lost
 from lock_manager.client.handles import LockHandle, create_handle
 from lock_manager.client.leases import Lease
 from lock_manager.client.ownership import (
