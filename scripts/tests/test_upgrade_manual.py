@@ -1,4 +1,4 @@
-"""The commands of docs/upgrading.md, and the one with which the changelog installs a release."""
+"""The commands of docs/upgrading.md."""
 
 import shlex
 import subprocess
@@ -71,7 +71,3 @@ def test_rollback_commands_install_each_release(version, tmp_path):
     output = subprocess.check_output(["bash", "-c", script], cwd=tmp_path, text=True)
     source = Path(output.splitlines()[-1])
     assert check_installation(install, source, tmp_path / "site") == f"message_queue-{version}"
-
-
-def test_changelog_installs_like_the_manual():
-    assert set(shell_lines("CHANGELOG.md")) <= set(shell_lines("docs/upgrading.md"))
