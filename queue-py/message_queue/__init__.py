@@ -34,7 +34,7 @@ from message_queue.client import (
     WrongService,
 )
 
-__version__ = "0.8.0"
+__version__ = "0.9.0"
 __all__ = [
     "IncompleteList",
     "IncompleteRedrive",

@@ -32,7 +32,7 @@ from secure_store.client import (
     WrongService,
 )
 
-__version__ = "0.8.0"
+__version__ = "0.9.0"
 __all__ = [
     "Adopted",
     "Change",

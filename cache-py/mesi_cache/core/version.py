@@ -3,4 +3,4 @@
 Nodes import it from here, because the package's `__init__` imports the layers above them.
 """
 
-__version__ = "0.8.0"
+__version__ = "0.9.0"

@@ -177,7 +177,7 @@ class Status(msgspec.Struct):
         store_trouble: Why the backing store is unavailable, or null. Example: null
         store_warnings: Conditions that weaken the store's durability. Example: []
         ready: Whether `/readyz` succeeds.
-        version: The version of the software. Example: "0.8.0"
+        version: The version of the software. Example: "0.9.0"
         directory: The state of the data directory.
     """
 

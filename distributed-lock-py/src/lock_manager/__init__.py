@@ -30,7 +30,7 @@ from lock_manager.client import (
     WrongService,
 )
 
-__version__ = "0.8.0"
+__version__ = "0.9.0"
 __all__ = [
     "AmbiguousHold",
     "DeadlockDetected",
