@@ -9,8 +9,7 @@ from typing import NamedTuple
 CHUNK_BYTES = 256 * 1024
 MAX_LINE_CHARS = 64 << 20
 """A limit far above that of any node, which keeps input without line breaks from filling memory."""
-# A byte that the decoder has escaped, or the NUL of UTF-16 that has no byte order mark.
-_NOT_UTF_8 = re.compile("[\udc80-\udcff]|^.?\0")
+_NOT_UTF_8 = re.compile("[\udc80-\udcff]")  # A byte that the decoder has escaped.
 
 
 class Line(NamedTuple):
@@ -39,10 +38,14 @@ def read_lines(read: Callable[[int], bytes]) -> Iterator[list[Line]]:
         LineError: A line is not UTF-8 or is too long. All earlier lines have been yielded.
     """
     decoder = codecs.getincrementaldecoder("utf-8-sig")("surrogateescape")
-    partial_line, count, is_last, follows_cr = "", 0, False, False
+    partial_line, first_bytes, count, is_last, follows_cr = "", b"", 0, False, False
     while not is_last:
         data = read(CHUNK_BYTES)
         is_last = not data
+        # UTF-16 without a byte order mark would often pass the decoder.
+        if b"\0" in (first_bytes := (first_bytes + data[:2])[:2]):
+            reason = "not valid UTF-8 text (NUL in the first two bytes). Convert the input to UTF-8"
+            raise LineError(1, reason)
         # A CR ends its line immediately, although the LF of a CRLF may be in the next read.
         decoded = decoder.decode(data.removeprefix(b"\n") if follows_cr else data, is_last)
         follows_cr = data.endswith(b"\r")

@@ -40,7 +40,18 @@ def test_invalid_text_is_reported_after_the_earlier_lines(data: bytes) -> None:
         next(lines)
 
 
+@pytest.mark.parametrize("text", ["a\r\nb\r\n", "\nb\n"])
 @pytest.mark.parametrize("encoding", ["utf-16", "utf-16-le", "utf-16-be", "utf-32"])
-def test_other_unicode_encoding_yields_no_line(encoding: str) -> None:
+def test_other_unicode_encoding_yields_no_line(encoding: str, text: str) -> None:
     with pytest.raises(LineError, match="line 1: not valid UTF-8"):
-        next(lines_of(iter(["a\r\nb\r\n".encode(encoding)])))
+        next(lines_of(iter([text.encode(encoding)])))
+
+
+def test_utf_16_is_detected_across_reads() -> None:
+    with pytest.raises(LineError, match="line 1: not valid UTF-8"):
+        next(lines_of(iter([b"a", b"\0\n\0"])))
+
+
+def test_nul_in_a_later_line_is_text() -> None:
+    lines = lines_of(iter([b"a\n", b"\0b\n", b"c\0\n"]))
+    assert [line.text for line in lines] == ["a", "\0b", "c\0"]
