@@ -128,7 +128,9 @@ class Settings(msgspec.Struct, frozen=True, omit_defaults=False):
     def max_group_deliveries(self) -> int | None:
         """The limit for a grouped message. The default would let the rest of its group skip it."""
         is_chosen = self.max_deliveries != DEFAULT_MAX_DELIVERIES or self.max_deliveries_chosen
-        return self.max_deliveries if is_chosen else None
+        # 0.8.0 stores no mark. A FIFO queue's redrive policy names another FIFO queue.
+        has_redrive_policy = self.follows_sqs and (self.dead_letter or "").endswith(".fifo")
+        return self.max_deliveries if is_chosen or has_redrive_policy else None
 
     @property
     def follows_sqs(self) -> bool:

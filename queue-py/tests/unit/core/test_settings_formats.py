@@ -19,6 +19,10 @@ STORED = (
         (STORED % (b"3", b""), 3),
         (STORED % (b"null", b""), None),
         (STORED % (b"5", b',"max_deliveries_chosen":true'), 5),
+        (STORED % (b"5", b',"sqs":{}'), None),
+        (STORED.replace(b"q.dead", b"failed.fifo") % (b"5", b""), None),
+        # The redrive policy of a FIFO queue, as 0.8.0 stores it.
+        (STORED.replace(b"q.dead", b"failed.fifo") % (b"5", b',"sqs":{}'), 5),
     ],
 )
 def test_limit_of_a_grouped_message(stored: bytes, limit: int | None) -> None:
