@@ -101,6 +101,11 @@ def test_nested_semaphore_waits_only_if_others_can_free_enough_permits(
     assert (result.exit_code, len(requests)) == (75, attempts)
 
 
+def test_release_of_one_hold_recommends_removing_the_reason() -> None:
+    result = CliRunner().invoke(main.main, ["release", "jobs", "--client_id=a", "--reason=stuck"])
+    assert "Remove --reason" in result.stderr
+
+
 @pytest.mark.parametrize("options", [["--client_id=a", "--reason=stuck"], ["--client_id="]])
 def test_release_rejects_an_option_that_it_would_ignore(options: list[str]) -> None:
     result = CliRunner().invoke(main.main, ["release", "jobs", "--fencing_token=1", *options])

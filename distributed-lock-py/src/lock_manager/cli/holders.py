@@ -123,7 +123,7 @@ def release(
     if force and fencing_token is not None:
         raise click.UsageError("--force cannot be combined with --fencing_token.")
     if reason is not None and not force:
-        raise click.UsageError("--reason requires --force.")
+        raise click.UsageError("Only --force logs a reason. Remove --reason to release one hold.")
     if force:
         reason = "lock-manager release --force" if reason is None else reason
         body = {"lock_name": name, "client_id": client_id, "reason": reason}
