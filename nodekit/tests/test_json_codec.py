@@ -51,6 +51,7 @@ def test_supported_value_is_encoded_exactly(value, text):
         # This one equals the float that it would become.
         ([Decimal("1.5")], TypeError, "value[0]: JSON cannot represent Decimal: convert it with"),
         ([Decimal("1E+400")], TypeError, "value[0]: JSON cannot represent Decimal"),
+        (Decimal(1), TypeError, "value: JSON cannot represent Decimal: convert it with float()"),
     ],
 )
 def test_lossy_value_is_rejected_with_path(value, error_type, message):
