@@ -213,8 +213,8 @@ class Message[T = Any](BaseMessage[T], Wrapped[client.Message[T]]):
 
     Use it as a context manager. The message is acked when the block completes. If the block raises
     an exception, the message is nacked and the exception propagates. Alternatively, call one of
-    `ack`, `nack` and `give_back`, once. If the client has lost the lease or has been closed,
-    entering the block raises `LeaseLost`.
+    `ack`, `nack` and `give_back`, once. If the cluster has rejected the lease or the client has
+    been closed, entering the block raises `LeaseLost`.
 
     OpenTelemetry spans that start inside the block continue the producer's trace. If you start a
     span between receiving the message and entering the block, that span stays current instead.

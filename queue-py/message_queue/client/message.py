@@ -190,9 +190,10 @@ class Message[T = Any](BaseMessage[T], AsyncOnly):
     block raises an exception, the message is nacked and the exception propagates. Alternatively,
     call one of `ack`, `nack` and `give_back`, once.
 
-    If the client has lost the lease or has been closed, entering the block raises `LeaseLost`, and
-    the block does not run. If a message with a group is older than a quarter of a second, entering
-    its block first confirms the lease.
+    If the cluster has rejected the lease or the client has been closed, entering the block raises
+    `LeaseLost`, and the block does not run. If a message with a group is older than a quarter of a
+    second, entering its block first confirms the lease. Any other block runs even if the lease has
+    run out on the client's clock, so check `lost` if the message may have waited.
 
     The block's nack reports the exception's type and the innermost line of your own code as its
     reason. The exception's text is not sent, because it can contain secrets.
