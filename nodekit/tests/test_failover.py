@@ -275,6 +275,22 @@ async def test_temporary_errors_are_retried_until_the_timeout(cluster):
     assert (await cluster.group().send(UNSAFE_WRITE, LIMITS)).url == cluster.urls[2]
 
 
+@pytest.mark.parametrize("message", [READ, WRITE, UNSAFE_WRITE])
+@simulated
+async def test_timeout_during_an_attempt_keeps_the_earlier_rejection(cluster, message):
+    cluster.statuses[0] = (503, {"error": "No replica", "reason": "Start it"})
+    cluster.delays_s[0] = 1
+    with pytest.raises(UnavailableError, match=r"timed out .*No replica: Start it"):
+        await cluster.group(0).send(message, Limits(1.8))
+
+
+@simulated
+async def test_error_includes_the_detail_of_a_redirect(cluster):
+    cluster.statuses[0] = (421, {"primary": None, "detail": "Start the primary"})
+    with pytest.raises(UnavailableError, match=r"not the leader .*: Start the primary"):
+        await cluster.group(0).send(WRITE, Limits(1))
+
+
 @simulated
 async def test_indefinite_error_stops_unsafe_write_and_is_reported_for_others(cluster):
     cluster.statuses[0] = (503, {"error": "Timed out", "definite": False})

@@ -332,6 +332,9 @@ class Session:
                 error = e
             except errors.NodeError as e:
                 raise _convert_error(e) from None
+            # The last try may have too little time to learn why the primary is unavailable.
+            if not is_fallback and limit_s == wait_s:
+                reported_error = error
             elapsed_s = now() - started_s
             if elapsed_s >= limit_s:
                 wait_s *= 2  # The nodes may be slow rather than silent.
@@ -346,7 +349,7 @@ class Session:
                 if remaining_s > 0:
                     await self.sleep(READ_RETRY_PAUSE_S)
             if remaining_s <= 0:
-                raise _convert_error(error)
+                raise _convert_error(reported_error)
         if not is_fallback:
             self._track_replication(response, may_clear=True)
         elif not self._is_falling_back:

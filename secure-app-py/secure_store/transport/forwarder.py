@@ -112,4 +112,10 @@ async def _slices(body: bytes) -> AsyncIterator[bytes]:
 
 
 def _unreachable_error(*, definite: bool) -> ApiError:
-    return ApiError(503, "Primary is not reached", headers={"Retry-After": "1"}, definite=definite)
+    return ApiError(
+        503,
+        "Primary is not reached",
+        headers={"Retry-After": "1"},
+        definite=definite,
+        reason="Start the primary, or promote the replica if the primary is lost",
+    )

@@ -4,6 +4,7 @@ import asyncio
 
 import pytest
 
+from secure_store import Unavailable
 from store_support.simulated_pair import SimulatedPair, simulated
 
 pytestmark = pytest.mark.sim
@@ -45,6 +46,26 @@ async def test_pair_without_witness_loses_no_write_or_revocation(pair: Simulated
     a.start()
     await pair.until_written(b, "k", "new")
     assert await pair.read(a, "k") == "new"
+
+
+@pytest.mark.parametrize("timeout_s", [2.5, 15])
+@simulated()
+async def test_client_reports_the_remedy_for_a_lost_replica(
+    pair: SimulatedPair, timeout_s: float
+) -> None:
+    pair.b.kill()
+    async with pair.client(timeout=timeout_s) as store:
+        with pytest.raises(Unavailable, match="add a witness"):
+            await store.set("k", 1)
+
+
+@simulated(replication="available")
+async def test_client_reports_the_remedy_for_a_lost_primary(pair: SimulatedPair) -> None:
+    pair.a.kill()
+    await asyncio.sleep(5)
+    async with pair.client() as store:
+        with pytest.raises(Unavailable, match="promote the replica"):
+            await store.get("k")
 
 
 @simulated(replication="available")
