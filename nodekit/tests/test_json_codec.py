@@ -60,6 +60,13 @@ def test_lossy_value_is_rejected_with_path(value, error_type, message):
     assert str(caught.value).startswith(message)
 
 
+def test_decimal_error_recommends_exact_only_if_the_caller_offers_it():
+    with pytest.raises(TypeError, match="exact=True"):
+        to_json([Decimal("1.5")], "value", exact=False)
+    with pytest.raises(TypeError, match=r"convert it with str\(\)$"):
+        to_json([Decimal("1.5")], "value")
+
+
 def test_exact_numbers_survive_round_trip():
     text = b"[1.10,12345678901234567.89,18446744073709551616,1E+400]"
     assert to_json(decode_exactly(text), "value", exact=True) == text
