@@ -66,6 +66,19 @@ async def test_key_that_moves_within_a_folder_is_not_left_out(pair: SimulatedPai
 
 
 @simulated()
+async def test_token_with_uses_for_one_pass_gets_the_remedy(pair: SimulatedPair) -> None:
+    keys = ("db/pass", "db/user")
+    async with pair.client() as store:
+        await store.txn(set_all(keys, 1))
+        enough, too_few = [(await store.create_token(["user"], uses=n)).token for n in (4, 2)]
+    async with pair.client(token=enough) as store:
+        assert tuple((await read_selection(store, (), keys)).values) == keys
+    async with pair.client(token=too_few) as store:
+        with pytest.raises(SecureError, match=r"401.*twice.*--uses"):
+            await read_selection(store, (), keys)
+
+
+@simulated()
 async def test_secrets_that_keep_changing_are_an_error(pair: SimulatedPair) -> None:
     ops = set_all(("db/pass", "db/user"), 1)  # Only the versions change.
     async with pair.client() as store:

@@ -237,10 +237,12 @@ class SimulatedPair:
 
     # Requests
 
-    def client(self, urls: list[str] | None = None, **options: Any) -> SecureClient:
-        """Return the shipped client, with the admin token and both nodes' pinned certificates."""
+    def client(
+        self, urls: list[str] | None = None, token: str = ADMIN_TOKEN, **options: Any
+    ) -> SecureClient:
+        """Return the shipped client, with both nodes' pinned certificates."""
         trust = Trust(cert=[host.files / "pinned.crt" for host in self.hosts])
-        return SecureClient(urls or self.urls, ADMIN_TOKEN, tls=trust, **options)
+        return SecureClient(urls or self.urls, token, tls=trust, **options)
 
     async def open(
         self,

@@ -6,7 +6,7 @@ from typing import NamedTuple
 
 import msgspec
 
-from secure_store.client import Entry, NotFound, SecureClient, SecureError
+from secure_store.client import Entry, NotFound, SecureClient, SecureError, Unauthenticated
 from secure_store.client.concurrent_reads import read_entries
 
 MAX_PASSES = 6
@@ -47,10 +47,18 @@ async def read_selection(
     keys, previous = list(dict.fromkeys(keys)), None
     for _ in range(MAX_PASSES):
         try:
-            folders = {prefix: await _read_folder(store, prefix) for prefix in prefixes}
-        except NotFound:
-            continue  # A listed key is gone, and its transaction may have created another one.
-        entries = await read_entries(store.get_json, keys)
+            try:
+                folders = {prefix: await _read_folder(store, prefix) for prefix in prefixes}
+            except NotFound:
+                continue  # A listed key is gone, and its transaction may have created another one.
+            entries = await read_entries(store.get_json, keys)
+        except Unauthenticated as e:
+            if previous is None:
+                raise
+            raise SecureError(
+                f"{e}, although it was valid at first. This command reads the secrets at least "
+                "twice, so create the token with at least twice as many --uses"
+            ) from None
         is_one_request = not prefixes and len(keys) == 1
         if is_one_request or (folders, entries) == previous:
             secrets = {
