@@ -48,8 +48,9 @@ async def adopt_tokens(context: RequestContext) -> Response:
         static_tokens = node.authenticator.static_tokens
         if name not in static_tokens.ids:
             detail = (
-                f"{name} is not in this node's tokens file, so its descendants have ended. Check "
-                "the name, or put the same entry back, adopt them, and then remove it"
+                f"{name} is not in this node's tokens file. If the name is correct, any "
+                "descendants that were not adopted have ended. To keep those, put the same entry "
+                "back, adopt them, and then remove it"
             )
             raise ApiError(409, "Token is removed", detail=detail)
         bounds = principal.roles, static_tokens.roles[name]

@@ -65,7 +65,7 @@ def find_quorums(statuses: Mapping[str, Any]) -> Iterator[Quorum | str]:
     copies = [*primaries, replica["id"]] if is_in_step else primaries
     yield Quorum("the data", [name for name in copies if not statuses[name].get("disk_problem")], 1)
     if primary["mode"] == "strict":
-        yield Quorum("strict replication", copies, 2)
+        yield Quorum("strict replication, the default until you add a witness,", copies, 2)
     if "witness" not in primary:
         yield Quorum("the primary role, which only `promote` moves,", primaries, 1)
     elif primary["in_step"]:  # Otherwise the primary is continuing alone, and needs no lease.
