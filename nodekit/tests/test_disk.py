@@ -141,6 +141,29 @@ def test_watch_tolerates_changing_inode_numbers(tmp_path, database):
             assert watch.find_lost() is None
 
 
+WATCH_AT_EXIT = """
+import atexit, pathlib, sys
+from nodekit.lifecycle.disk.file_watch import FileWatch
+
+@atexit.register
+def stop_node():
+    with open(sys.executable, "rb"):  # This would reuse the number of a closed descriptor.
+        print(watch.find_lost())
+
+watch = FileWatch()
+watch.add_unlocked(pathlib.Path(sys.argv[1]))
+"""
+
+
+@pytest.mark.cluster
+@pytest.mark.full
+def test_watch_stays_valid_in_exit_handlers(tmp_path):
+    (tmp_path / "file").touch()
+    argv = [sys.executable, "-c", WATCH_AT_EXIT, tmp_path / "file"]
+    env = os.environ | {"PYTHONPATH": os.pathsep.join(sys.path)}
+    assert subprocess.check_output(argv, env=env, text=True) == "None\n"
+
+
 @pytest.mark.cluster
 def test_closing_the_watch_keeps_the_locks_of_sqlite(tmp_path, database):
     database.execute("BEGIN IMMEDIATE")
