@@ -413,6 +413,25 @@ def test_running_pods_return_to_the_last_released_chart(shell, shop):
     wait_for_no_pods(shell)
 
 
+def test_upgrade_is_refused_while_pods_share_a_machine(shell):
+    machine = shell.run("kubectl get nodes -o 'jsonpath={.items[-1].metadata.name}'")
+    shell.run(
+        "kubectl create namespace crowded",
+        "kubectl config set-context --current --namespace crowded",
+        f"helm install ds {released_file(LAST_VERSION, 'deploy/chart')} --set image.tag=missing "
+        rf"--set 'nodeSelector.kubernetes\.io/hostname={machine}' --set antiAffinity=preferred",
+    )
+    until_blocking(
+        lambda: shell.run("kubectl get pods -o wide").count(machine) == 12,
+        "all pods to be scheduled",
+        timeout_s=120,
+        poll_s=1,
+    )
+    require_refusal(shell, f"{UPGRADE} --set antiAffinity=required", "--set antiAffinity=preferred")
+    shell.run(UPGRADE, *shell_lines("deploy/kubernetes.md", "Uninstall"))
+    wait_for_no_pods(shell)
+
+
 def test_correction_reaches_services_that_are_down(shell, shop):
     """Install the last released chart with a mistake, in a namespace for the remaining tests."""
     old_chart = released_file(LAST_VERSION, "deploy/chart")
