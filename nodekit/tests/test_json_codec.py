@@ -63,8 +63,9 @@ def test_lossy_value_is_rejected_with_path(value, error_type, message):
 def test_decimal_error_recommends_exact_only_if_the_caller_offers_it():
     with pytest.raises(TypeError, match="exact=True"):
         to_json([Decimal("1.5")], "value", exact=False)
-    with pytest.raises(TypeError, match=r"convert it with str\(\)$"):
+    with pytest.raises(TypeError, match="convert it with") as caught:
         to_json([Decimal("1.5")], "value")
+    assert "exact" not in str(caught.value)
 
 
 def test_exact_numbers_survive_round_trip():
