@@ -151,6 +151,7 @@ async def test_waiter_that_does_not_retry_leaves_ten_seconds_after_a_failover(se
 
 
 # An unknown header makes aiohttp serve the request, instead of the fast path.
+@pytest.mark.full
 @pytest.mark.parametrize("headers", [{}, {"X-Other": "1"}], ids=["fast path", "aiohttp"])
 @pytest.mark.parametrize("error", ["ETIMEDOUT", "EHOSTUNREACH", "ECONNRESET"])
 @simulated()
