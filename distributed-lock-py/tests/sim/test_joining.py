@@ -8,7 +8,7 @@ from lock_support.disk_faults import Ledger, followers, readiness, simulated
 from lock_support.simulated_service import SimulatedService
 from testkit.sim.machines import Machine
 
-pytestmark = pytest.mark.sim
+pytestmark = [pytest.mark.sim, pytest.mark.full]
 
 
 def join(service: SimulatedService, member: Machine, *flags: str) -> Machine:

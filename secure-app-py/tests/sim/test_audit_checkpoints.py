@@ -10,7 +10,7 @@ from secure_store.storage.audit.audit_worker import BATCH_INTERVAL_S
 from store_support.simulated_host import Host
 from store_support.simulated_pair import SimulatedPair, simulated
 
-pytestmark = pytest.mark.sim
+pytestmark = [pytest.mark.sim, pytest.mark.full]
 
 DOCUMENTED_LIMIT_S = 1.0
 LOAD_S = 2.0

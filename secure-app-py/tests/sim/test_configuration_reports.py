@@ -11,7 +11,7 @@ from secure_store.client import Conflict, NotFound
 from store_support.simulated_host import Host
 from store_support.simulated_pair import SimulatedPair, simulated
 
-pytestmark = pytest.mark.sim
+pytestmark = [pytest.mark.sim, pytest.mark.full]
 
 REPORT_DELAY_S = 2.5
 READ_RULES = [{"pattern": "*", "verbs": ["read"]}]

@@ -20,7 +20,7 @@ from store_support.legacy_responses import store_legacy_responses
 from store_support.simulated_host import Host
 from store_support.simulated_pair import SimulatedPair, simulated
 
-pytestmark = pytest.mark.sim
+pytestmark = [pytest.mark.sim, pytest.mark.full]
 
 
 def numbered(session: str, number: int) -> dict[str, str]:

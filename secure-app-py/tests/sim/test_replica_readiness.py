@@ -16,7 +16,7 @@ from secure_store.node.results import Availability
 from store_support.simulated_host import Host
 from store_support.simulated_pair import PORT, SimulatedPair, simulated
 
-pytestmark = pytest.mark.sim
+pytestmark = [pytest.mark.sim, pytest.mark.full]
 
 
 async def find_reason(pair: SimulatedPair, node: Host) -> str | None:
@@ -138,7 +138,6 @@ async def test_replaced_primary_waits_without_a_restart(pair: SimulatedPair) -> 
     assert await find_reason(pair, pair.b) == Availability.WAITING.value
 
 
-@pytest.mark.full
 @simulated()
 async def test_conflicting_primary_does_not_extend_the_wait(pair: SimulatedPair) -> None:
     def reject(state, effects, *_):
