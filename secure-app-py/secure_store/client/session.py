@@ -332,7 +332,8 @@ class Session:
                 error = e
             except errors.NodeError as e:
                 raise _convert_error(e) from None
-            # The last try may have too little time to learn why the primary is unavailable.
+            # The last try may have too little time to learn why the primary is unavailable. The
+            # first one always qualifies, because `primary_wait_s` is shorter than the timeout.
             if not is_fallback and limit_s == wait_s:
                 reported_error = error
             elapsed_s = now() - started_s
