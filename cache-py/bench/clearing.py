@@ -1,6 +1,6 @@
 """Measure how long `CacheClient.clear` takes on three nodes with the default settings.
 
-On two 2 GHz Xeon cores, clearing 40,000 keys takes 4.5 s. Keys that some node has cached take about
+On two AMD EPYC cores, clearing 40,000 keys takes 4.8 s. Keys that some node has cached take about
 three times as long as the others, because their copies must be invalidated.
 """
 

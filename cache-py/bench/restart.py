@@ -3,9 +3,9 @@
 The cache has three nodes, and the store has two, of which the replica restarts. The time runs from
 the start of the process until the node is ready and all backups are in sync, or until the replica's
 link is live. In the rows with missed writes, a client overwrites a tenth of the values meanwhile.
-The script takes about two minutes.
+The script takes about four minutes.
 
-On two AMD EPYC cores, the cache takes 6 to 7 s, and the store takes 2 to 3 s.
+On two AMD EPYC cores, the cache takes 9 to 17 s, and the store takes 3 to 6 s.
 A cache node copies all of its keys again, whereas a replica receives only the missed writes.
 """
 

@@ -5,9 +5,9 @@
 A fourth node joins and leaves while clients produce messages. Each of the original nodes is then
 stopped with SIGTERM in turn.
 
-With 20,000 messages and six producers on two 2 GHz Xeon cores, adding a node takes 1.6 s, removing
-one takes 0.9 s, and the handover after SIGTERM takes 0.1 s. No request is rejected during these
-changes, and the slowest response takes 0.3 s.
+With 20,000 messages and six producers on two AMD EPYC cores, adding a node takes 1.4 s, removing
+one takes 1.2 s, and the handover after SIGTERM takes 0.1 s. No request is rejected during these
+changes, and the slowest response takes 0.14 s.
 """
 
 import argparse

@@ -6,11 +6,11 @@ The primary is frozen with SIGSTOP, so its peers and clients receive nothing, as
 vanished. The last measurement writes a large Terraform state through the replica while another
 client keeps writing small values. The script needs Linux or macOS.
 
-These results are from two 2 GHz Xeon cores, with the blocking `SecureClient` and its defaults:
+These results are from two AMD EPYC cores, with the blocking `SecureClient` and its defaults:
 
 * A set after the primary has frozen takes 1.5 s with a witness.
 * A get after the primary has frozen takes 2.0 s without a witness.
-* While a Terraform state of 32 MiB is written and read, the slowest set takes 0.3 s.
+* While a Terraform state of 32 MiB is written and read, the slowest set takes 0.4 s.
 
 The script also compares the rate of sets with and without a witness. A set sends no message to the
 witness while the replica is in step.
