@@ -130,7 +130,8 @@ async def run_production_checklist(production: Production, rng: Random) -> None:
     await store.wait_healthy()
     delete_damaged_files(store)
     await store.run("mkdir backups", on=node)
-    await store.run(f"secure-store backup {_data_flags(node)} --out backups/monday", on=node)
+    primary, backup = await store.main_node(), store.working_directory(node) / "backups/monday"
+    await store.run(f"secure-store backup {_data_flags(primary)} --out {backup}", on=primary)
     flags = f"{shlex.join(store.flags(node))} --backups backups --url {node.url}"
     output = await store.run(f"secure-store doctor --production {flags}", on=node, exit_code=1)
     # The manual predicts the first two for a pair from `init`. The disks are smaller than 1 GiB.
