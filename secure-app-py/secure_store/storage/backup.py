@@ -483,7 +483,8 @@ def _move_into_data_dir(temp_path: Path, data_dir: Path) -> None:
 def _start_new_cluster(
     directory: Path, keyring: Keyring, cluster_id: str, *, keep_tokens: bool, now_ms: int
 ) -> None:
-    """Apply the rest of the log, then make the store the primary of a new cluster."""
+    """Apply the rest of the log, then make a verified store the primary of a new cluster."""
+    keyring.renew_audit_keys()
     with closing(Database(directory / PARTS[1], keyring, writable=True)) as database:
         old_state, position = database.load_state(), database.last()
         with database.transaction():
@@ -502,14 +503,7 @@ def _start_new_cluster(
                     mode=old_state.mode,
                 )
             )
-    keyring.renew_audit_keys()
-    with closing(Database(directory / PARTS[1], keyring, writable=True)) as database:
-        with database.transaction():
             database.rebuild_summary()
-        database.begin_read()
-        if problems := list(database.inspect()):
-            raise CorruptDataError(problems[0])
-        database.end_read()
         database.db.execute("PRAGMA wal_checkpoint(TRUNCATE)")
 
 

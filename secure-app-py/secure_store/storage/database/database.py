@@ -348,12 +348,11 @@ class Database(StateTables):
         self.track_log_change(position, -self._log_rows)
 
     def drop_tokens(self) -> None:
-        """Delete all tokens, secret IDs and cached responses."""
+        """Delete all tokens, secret IDs and cached responses. Call `rebuild_summary` afterward."""
         for table in ("keys", "vals"):
             self.db.execute(f"DELETE FROM {table} WHERE key GLOB ?", (SECRET_IDS_PREFIX + "*",))  # noqa: S608 - constants
         for table in ("tokens", "remembered"):
             self.db.execute(f"DELETE FROM {table}")  # noqa: S608 - constants
-        self.rebuild_summary()
 
     def rebuild_summary(self) -> None:
         """Recompute the integrity summary. The caller must have verified the rows."""

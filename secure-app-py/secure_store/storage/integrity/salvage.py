@@ -67,6 +67,7 @@ def salvage(source: Database, path: Path, *, known_state: DurableState | None = 
             state = read(source.load_state, "the node's role is unreadable") or DurableState()
         target.save_state(msgspec.structs.replace(state, visible_limit=None))
         target.drop_tokens()
+        target.rebuild_summary()
         if is_secured(source):
             mark_secured(target)
     return losses
