@@ -246,8 +246,11 @@ def test_crash_during_a_repair_loses_nothing(tmp_path: Path, syncs: int) -> None
 
 @pytest.mark.parametrize("role", ROLES)  # One of them has logged the latest write.
 def test_more_complete_log_wins_after_a_power_failure(tmp_path: Path, role: int) -> None:
+    """The log must have an unsynced end, because the loss of synced records counts as damage."""
+
     async def script(cluster: Servers) -> None:
-        hosts, data = await cluster.start(3, "--flush_ms=1000"), Dataset(cluster)
+        hosts = await cluster.start(3, "--fsync=interval", "--flush_ms=1000")
+        data = Dataset(cluster)
         await data.write()
         await stop(cluster, hosts, "kill")
         for host in hosts:
