@@ -53,7 +53,8 @@ def find_references(source: str, passed: Collection[str] | None) -> Iterator[tup
     and fixtures then count if any test has passed.
     """
     for statement in ast.parse(source).body:
-        function = getattr(statement, "name", "")
+        is_function = isinstance(statement, ast.FunctionDef | ast.AsyncFunctionDef)
+        function = statement.name if is_function else ""
         if passed is not None and not (function in passed if function[:5] == "test_" else passed):
             continue
         for node in ast.walk(statement):
@@ -126,6 +127,7 @@ def test_skipped_test_covers_no_block(passed, pages):
 def test_a(): python_program("a")
 async def test_b(): python_program("b")
 def helper(): python_program("c")
+type Page = str
 """
     assert "".join(page for page, _, _ in find_references(source, passed)) == pages
 
