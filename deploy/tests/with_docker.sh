@@ -3,8 +3,9 @@
 # Usage: with_docker.sh DIRECTORY COMMAND...
 #
 # DIRECTORY comes from create_machine_root.sh, and replaces the services' base image, together with
-# conda-forge's Python. This needs root, Debian's docker.io, and version 2 or later of docker-compose
-# on the PATH. All containers, images and processes end with the command.
+# conda-forge's Python. With Debian's Prometheus, it also replaces that image. This needs root, Debian's
+# docker.io and prometheus, and version 2 or later of docker-compose on the PATH. All containers, images
+# and processes end with the command.
 set -euo pipefail
 : "${2:?usage: with_docker.sh DIRECTORY COMMAND...}"
 
@@ -39,5 +40,14 @@ docker build --quiet --tag "$(sed -n 's/^FROM //p' "$repository/queue-py/deploy/
 FROM machine-root
 RUN micromamba create --quiet --yes --prefix /opt/python --channel conda-forge python=$(<"$repository/.python-version")
 RUN /opt/python/bin/python -m venv /usr/local
+END
+install -D /usr/bin/prometheus "$state/prometheus/prometheus"
+docker build --quiet --tag "$(grep -o 'docker.io/prom/prometheus:.*' "$repository/compose.yaml")" \
+  --file - "$state/prometheus" <<END
+FROM machine-root
+COPY prometheus /usr/bin/
+RUN install -d -o nobody /prometheus
+USER nobody
+CMD ["prometheus", "--config.file=/etc/prometheus/prometheus.yml", "--storage.tsdb.path=/prometheus"]
 END
 "$@"
