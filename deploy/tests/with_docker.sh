@@ -2,10 +2,11 @@
 # Run a command with a private Docker Engine, in namespaces that have no outside network.
 # Usage: with_docker.sh DIRECTORY COMMAND...
 #
-# DIRECTORY comes from create_machine_root.sh, and replaces the services' base image, together with
-# conda-forge's Python. With Debian's Prometheus, it also replaces that image. This needs root, Debian's
-# docker.io and prometheus, and version 2 or later of docker-compose on the PATH. All containers, images
-# and processes end with the command.
+# DIRECTORY comes from create_machine_root.sh. Two stand-in images are built from it: the services'
+# base image with conda-forge's Python, and the Prometheus image with Debian's Prometheus.
+#
+# This needs root, Debian's docker.io and prometheus, and version 2 or later of docker-compose on the
+# PATH. All containers, images and processes end with the command.
 set -euo pipefail
 : "${2:?usage: with_docker.sh DIRECTORY COMMAND...}"
 
